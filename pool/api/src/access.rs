@@ -22,14 +22,28 @@ pub fn token_digest(token: &str) -> [u8; 32] {
     Sha256::digest(token).into()
 }
 
+fn fill_randomly(bytes: &mut [u8]) -> PoolResult {
+    getrandom::fill(bytes).map_err(|e| ErrorKind::Unavailable.error(format!("cannot get random bytes: {e}")))
+}
+
+/// Generates a secret for the authentication of the transport that `initiator` belongs to.
+fn new_secret(initiator: Option<&String>) -> PoolResult<Secret> {
+    if !initiator.is_some_and(|name| nvme::is_nqn(name)) {
+        return random_text(CHAP_SECRET_CHARS).map(Secret);
+    }
+
+    let mut bytes = [0; 32];
+    fill_randomly(&mut bytes)?;
+    Ok(Secret(nvme::Key::new(bytes).reveal()))
+}
+
 /// Returns random letters and digits.
 pub fn random_text(chars: usize) -> PoolResult<String> {
     let mut text = String::new();
     let mut bytes = [0; 256];
 
     while text.len() < chars {
-        getrandom::fill(&mut bytes)
-            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot get random bytes: {e}")))?;
+        fill_randomly(&mut bytes)?;
         text.extend(
             bytes.into_iter().filter(u8::is_ascii_alphanumeric).map(char::from).take(chars - text.len()),
         );
@@ -81,6 +95,7 @@ impl PoolClient {
                 let merged = all.entry(host.name.clone()).or_insert_with(|| HostView {
                     name: host.name,
                     revision: host.revision,
+                    transport: host.transport,
                     chap: true,
                     unreached: unreached.clone(),
                     ..HostView::default()
@@ -178,8 +193,7 @@ impl PoolClient {
         let Replies { pools, .. } = self.query_access(pool, &typed::Access)?;
         let stored = pools.iter().find_map(|(_, records)| records.hosts.get(&new.name)?.secret.clone());
         let known = new.secret.or(stored.filter(|_| chap));
-        let generated =
-            (chap && known.is_none()).then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
+        let generated = (chap && known.is_none()).then(|| new_secret(new.initiators.first())).transpose()?;
         let initiators = new.initiators.into_iter().collect();
 
         let groups = new.groups.into_iter().collect();
@@ -201,11 +215,12 @@ impl PoolClient {
             return api.send(&Method::PATCH, &scoped(&object_path("host", name)?, pool), &update);
         }
 
+        let old = self.host(pool, name)?;
         let needs_secret = update.chap == Some(true) && update.secret.is_none();
-        let generated = needs_secret.then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
+        let initiator = update.add_initiators.first().or(old.initiators.first());
+        let generated = needs_secret.then(|| new_secret(initiator)).transpose()?;
         update.secret = update.secret.or(generated.clone());
 
-        self.host(pool, name)?;
         let AccessOutcome { unreached, .. } =
             self.change_access(pool, AccessEdit::UpdateHost(name.to_owned(), update))?;
 

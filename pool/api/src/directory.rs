@@ -200,6 +200,15 @@ impl PoolClient {
 
     /// Performs an edit in each pool's catalog, as release 0.4 does. It is atomic only within each pool.
     fn change_catalogs(&self, only: Option<&str>, edit: &AccessEdit) -> PoolResult<AccessOutcome> {
+        let has_nqn = match edit {
+            AccessEdit::CreateHost(_, host) => host.initiators.iter().any(|name| nvme::is_nqn(name)),
+            AccessEdit::UpdateHost(_, update) => update.add_initiators.iter().any(|name| nvme::is_nqn(name)),
+            _ => false,
+        };
+        if has_nqn {
+            return Err(ErrorKind::Refused.error("hosts cannot use NVMe/TCP until all nodes are upgraded"));
+        }
+
         for expected in &self.preconditions {
             let ObjectName::Token(name) = &expected.object else {
                 return Err(

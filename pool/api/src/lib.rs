@@ -366,6 +366,7 @@ impl PoolClient {
         let disks = details.as_ref().map(|details| details.disks.clone()).unwrap_or_default();
         let disk_removal = details.as_ref().ok().and_then(|details| details.disk_removal.clone());
         let encryption = details.as_ref().ok().and_then(|details| details.encryption.clone());
+        let nvme = details.as_ref().ok().and_then(|details| details.nvme.clone());
 
         let (state, problems, usage, node, portals) = match details {
             Ok(PoolDetails { usage, problems, node, portals, .. }) => {
@@ -393,6 +394,7 @@ impl PoolClient {
             disk_removal,
             node,
             portals,
+            nvme,
         })
     }
 }

@@ -186,8 +186,10 @@ impl Planner<'_> {
         for group in &host.groups {
             names::check("group", group)?;
         }
+
+        host.check_single_transport(name)?;
         if let Some(secret) = &host.secret {
-            names::check_secret(&secret.0)?;
+            host.transport().check_secret(secret)?;
         }
 
         if host.initiators.is_empty() {
@@ -260,6 +262,15 @@ impl Planner<'_> {
                 "initiators for one volume",
             )?;
             check_single_lun(volume, record, name, host)?;
+            next.check_transport(volume, record, catalog.running_move(volume).is_some())?;
+
+            let old = catalog.hosts.get(name).filter(|old| !old.initiators.is_empty());
+            if old.is_some_and(|old| old.transport() != host.transport()) {
+                return Err(ErrorKind::InUse.error(format!(
+                    "host {name} cannot switch to {} while it has volume {volume}; run `plinth volume unmap` first",
+                    host.transport()
+                )));
+            }
 
             if let Some(lun) = record.luns_for(name, host).next()
                 && let Some((other, _)) = luns.insert(lun, (volume.as_str(), record.id))

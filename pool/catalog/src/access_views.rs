@@ -33,6 +33,7 @@ impl Catalog {
         let view = |(name, host): (&String, &Host)| HostView {
             name: name.clone(),
             initiators: host.initiators.clone(),
+            transport: host.transport(),
             groups: host.groups.clone(),
             chap: host.secret.is_some(),
             has_old_secret: self.old_secrets(name).next().is_some(),

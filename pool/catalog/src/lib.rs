@@ -47,6 +47,7 @@ mod stream_edits;
 mod tests;
 mod token_terms;
 mod transaction;
+mod transport;
 mod trash;
 mod trash_edits;
 mod volumes;
@@ -68,6 +69,7 @@ pub use records::{
 pub use retention::Retention;
 pub use token_terms::{Creator, TokenTerms};
 pub use transaction::{NewDevice, PlanContext, Transaction, plan};
+pub use transport::Transport;
 pub use trash::{TRASH_ITEMS_MAX, TRASH_SECONDS, TrashItem};
 
 /// The maximum number of volumes in a pool.

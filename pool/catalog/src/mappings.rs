@@ -151,6 +151,7 @@ impl Planner<'_> {
         let initiators = self.catalog.initiators_of(&volume);
         check_limit(initiators.len(), VOLUME_INITIATORS_MAX, "initiators for one volume")?;
         self.check_lun_conflicts(name, &volume, hosts)?;
+        self.catalog.check_transport(name, &volume, self.catalog.running_move(name).is_some())?;
 
         for (initiator, access) in initiators {
             self.bind_luns(initiator, [(access.lun, (name, volume.id))])?;

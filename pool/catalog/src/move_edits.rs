@@ -139,7 +139,7 @@ impl<'a> Planner<'a> {
         let catalog = self.catalog;
         names::check_pool(to)?;
         key_bytes(key)?;
-        catalog.volume(name)?;
+        catalog.check_transport(name, catalog.volume(name)?, true)?;
 
         if let Some(old) = catalog.running_move(name) {
             return (old.is_outgoing() && old.peer == to).then_some(()).ok_or_else(|| {

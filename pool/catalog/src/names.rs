@@ -10,7 +10,7 @@ pub const NAME_BYTES_MAX: usize = 63;
 pub const NAME_PATTERN: &str = "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$";
 /// The maximum length of a pool's name, which may also become a cluster's name.
 pub const POOL_NAME_BYTES_MAX: usize = 15;
-/// RFC 7143 4.2.7.1.
+/// RFC 7143 4.2.7.1. An NQN has the same limit.
 const ISCSI_NAME_BYTES_MAX: usize = 223;
 
 pub(crate) fn is_word(text: &str, bytes_max: usize, punctuation: &str) -> bool {
@@ -49,28 +49,33 @@ pub fn check_pool(name: &str) -> PoolResult {
     )))
 }
 
-/// Returns an initiator's name in lowercase.
+fn is_qualified_name(lowercase: &str, kinds: &[&str]) -> bool {
+    let rest = kinds.iter().find_map(|kind| lowercase.strip_prefix(kind));
+
+    rest.is_some_and(|rest| is_word(rest, ISCSI_NAME_BYTES_MAX - 4, ".-:_"))
+}
+
+/// Returns an initiator's iSCSI name or NQN in lowercase.
 pub fn initiator(name: &str) -> PoolResult<String> {
     let lowercase = name.to_ascii_lowercase();
-    let rest = ["iqn.", "eui.", "naa."].iter().find_map(|kind| lowercase.strip_prefix(kind));
-    if rest.is_some_and(|rest| is_word(rest, ISCSI_NAME_BYTES_MAX - 4, ".-:_")) {
+    if is_qualified_name(&lowercase, &["iqn.", "eui.", "naa.", "nqn."]) {
         return Ok(lowercase);
     }
 
     Err(ErrorKind::Invalid.error(format!(
-        "invalid initiator name {name:?}: expected an iSCSI name such as iqn.2001-04.com.example:web1; on Linux, it is in \
-         /etc/iscsi/initiatorname.iscsi"
+        "invalid initiator name {name:?}: expected an iSCSI name such as iqn.2001-04.com.example:web1, or an NQN; on Linux, they \
+         are in /etc/iscsi/initiatorname.iscsi and /etc/nvme/hostnqn"
     )))
 }
 
 /// Checks the name of a pool's target.
 pub fn check_target(name: &str) -> PoolResult {
-    let invalid = |_| {
-        ErrorKind::Invalid.error(format!(
-            "invalid target name {name:?}: expected a name such as iqn.2001-04.com.example:tank"
-        ))
-    };
-    initiator(name).map(drop).map_err(invalid)
+    if is_qualified_name(&name.to_ascii_lowercase(), &["iqn.", "eui.", "naa."]) {
+        return Ok(());
+    }
+
+    Err(ErrorKind::Invalid
+        .error(format!("invalid target name {name:?}: expected a name such as iqn.2001-04.com.example:tank")))
 }
 
 /// The length of the random end of a generated target name.

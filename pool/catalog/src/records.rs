@@ -109,7 +109,7 @@ impl fmt::Debug for Secret {
 /// A client of the pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Host {
-    /// Its iSCSI names, in lowercase.
+    /// Its iSCSI names or NQNs, in lowercase.
     pub initiators: BTreeSet<String>,
     /// Its groups. A group exists while it has a member.
     pub groups: BTreeSet<String>,

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use base::shell_command;
 use clap::{ArgGroup, Args, Subcommand};
 use pool_catalog::api::{Edit, HostUpdate, HostView, NewHost, Outcome, StaleLuns, typed};
-use pool_catalog::{ErrorKind, Secret, names};
+use pool_catalog::{ErrorKind, Secret, Transport, names};
 use tool::Terminal;
 
 use crate::operands::pool_name;
@@ -18,13 +18,17 @@ const SECRET_LINE_BYTES_MAX: u64 = 1024;
 /// Manage the hosts that may log in to pools. A host sees only the volumes that are mapped to it or to its groups
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create a host. It gets a random CHAP secret, which is printed once
+    /// Create a host. It gets a random secret, which is printed once
+    #[command(group(ArgGroup::new("names").required(true).args(["initiator", "nqn"])))]
     Create {
         #[command(flatten)]
         host: Selection,
         /// Its iSCSI name; can be repeated
-        #[arg(long, value_name = "IQN", required = true)]
+        #[arg(long, value_name = "IQN")]
         initiator: Vec<String>,
+        /// Its NVMe name, with which it uses NVMe/TCP instead of iSCSI; can be repeated
+        #[arg(long, value_parser = nqn)]
+        nqn: Vec<String>,
         /// A group to put it in; can be repeated
         #[arg(long)]
         group: Vec<String>,
@@ -45,11 +49,11 @@ enum Command {
     Update {
         #[command(flatten)]
         host: Selection,
-        /// Add an iSCSI name
-        #[arg(long, value_name = "IQN")]
+        /// Add an iSCSI name or an NQN
+        #[arg(long, value_name = "IQN|NQN", visible_alias = "add-nqn")]
         add_initiator: Vec<String>,
-        /// Remove an iSCSI name, and end its sessions
-        #[arg(long, value_name = "IQN")]
+        /// Remove an iSCSI name or an NQN, and end its sessions
+        #[arg(long, value_name = "IQN|NQN", visible_alias = "remove-nqn")]
         remove_initiator: Vec<String>,
         /// Join a group
         #[arg(long, value_name = "GROUP")]
@@ -73,7 +77,7 @@ enum Command {
     /// Allow the reuse of a host's stale LUNs, after you have removed its old devices or rebooted it
     ReleaseLuns {
         /// A host, or one initiator
-        #[arg(value_name = "HOST|IQN")]
+        #[arg(value_name = "HOST|IQN|NQN")]
         name: String,
         #[command(flatten)]
         scope: Scope,
@@ -105,7 +109,7 @@ impl Selection {
 
 #[derive(Debug, Args)]
 struct ChapOptions {
-    /// Require CHAP with a new random secret, which is printed once
+    /// Require CHAP, or DH-HMAC-CHAP for NVMe, with a new random secret, which is printed once
     #[arg(long)]
     chap: bool,
     /// Require CHAP with the secret on the first line of standard input
@@ -135,6 +139,15 @@ impl ChapOptions {
     }
 }
 
+fn nqn(text: &str) -> Result<String, &'static str> {
+    match Transport::of(text) {
+        Transport::Nvme => Ok(text.to_owned()),
+        Transport::Iscsi => {
+            Err("expected a name that starts with \"nqn.\"; on Linux, it is in /etc/nvme/hostnqn")
+        }
+    }
+}
+
 /// Runs the command and returns its exit code.
 pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth host", args, |args, t| session::run(args, t, execute))
@@ -143,10 +156,10 @@ pub fn main(args: &[OsString]) -> i32 {
 fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
     let client = session.client.clone();
     let host = match command {
-        Command::Create { host, initiator: initiators, group: groups, chap } => {
+        Command::Create { host, initiator, nqn, group: groups, chap } => {
             let new = NewHost {
                 name: host.name.clone(),
-                initiators,
+                initiators: [initiator, nqn].concat(),
                 groups,
                 chap: chap.choice(),
                 secret: chap.secret(session.t)?,
@@ -284,17 +297,19 @@ fn describe(host: &HostView) -> String {
             "\nThis host does not use CHAP, so any machine that claims its initiator name can log in.",
         ),
     };
+    let is_iscsi = host.transport == Transport::Iscsi;
     let drop_old = base::shell_command!("plinth host update {} --drop-old-secret", host.name);
 
     fields([
         ("Host", host.name.clone()),
         ("Initiators", joined(&host.initiators)),
+        ("Transport", host.transport.to_string()),
         ("Groups", joined(&host.groups)),
         ("Pools", joined(&host.pools)),
         ("Volumes", joined(&host.volumes)),
         ("Logged in", yes_no(host.connected)),
-        ("CHAP user", joined(host.chap.then_some(&host.name))),
-        ("CHAP secret", secret),
+        ("CHAP user", joined((host.chap && is_iscsi).then_some(&host.name))),
+        (if is_iscsi { "CHAP secret" } else { "DH-HMAC-CHAP secret" }, secret),
         ("Old secret", joined(host.has_old_secret.then(|| format!("valid until you run `{drop_old}`")))),
     ]) + note
 }

@@ -326,6 +326,8 @@ fn describe(pool: &PoolView) -> String {
         ),
         ("Target", pool.target.clone()),
         ("Portals", joined(&pool.portals)),
+        ("NVMe subsystem", joined(pool.nvme.as_ref().map(|nvme| &nvme.subsystem))),
+        ("NVMe portals", joined(pool.nvme.iter().flat_map(|nvme| &nvme.portals))),
     ]);
 
     if pool.disks.len() > 1 {

@@ -365,9 +365,12 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
             })),
         ),
         ("Write cache", joined((!volume.write_cache).then_some("off"))),
-        ("Target", volume.target.clone()),
-        ("Portals", joined(&volume.portals)),
-        ("LUN", joined(luns(&volume))),
+        volume
+            .nvme
+            .as_ref()
+            .map_or(("Target", volume.target.clone()), |nvme| ("NVMe subsystem", nvme.subsystem.clone())),
+        ("Portals", joined(volume.nvme.as_ref().map_or(&volume.portals, |nvme| &nvme.portals))),
+        (if volume.nvme.is_some() { "Namespace" } else { "LUN" }, joined(luns(&volume))),
         ("Hosts", hosts(&volume)),
         ("Logged in", joined(&volume.connected)),
     ]);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use base::{Entropy, Mono};
 use block::BlockDevice;
 use clvm_core::map::MappedVolume;
+use pool_catalog::api::NvmeView;
 use pool_catalog::imports::Import;
 use pool_catalog::{Catalog, Handover, Limits, LunAccess, PoolResult, ScsiIdentity, SectorSizes};
 use pool_crypto::{DataKey, KeySlots};
@@ -88,4 +89,8 @@ pub trait Frontend {
     }
     /// The target's name and portals.
     fn target(&self) -> PoolResult<(String, Vec<String>)>;
+    /// Where NVMe hosts connect, if the pool has any.
+    fn nvme(&self) -> Option<NvmeView> {
+        None
+    }
 }

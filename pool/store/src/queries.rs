@@ -27,6 +27,22 @@ use crate::storage::Storage;
 use crate::transfers::Transfers;
 use crate::trash::TrashPurger;
 
+/// Where hosts reach a pool.
+#[derive(Clone)]
+struct Endpoints {
+    target: String,
+    portals: Vec<String>,
+    nvme: Option<pool_catalog::api::NvmeView>,
+}
+
+impl Endpoints {
+    fn of(frontend: &dyn Frontend) -> PoolResult<Endpoints> {
+        let (target, portals) = frontend.target()?;
+
+        Ok(Endpoints { target, portals, nvme: frontend.nvme() })
+    }
+}
+
 /// Earlier releases stored the text of requests without escaping it.
 fn printable(entry: &AuditEntry) -> AuditEntry {
     let caller = escape_unprintable(&entry.caller).into_owned();
@@ -170,7 +186,7 @@ impl Views<'_> {
             Query::Volume(name) => Reply::Volume(self.volume_view(
                 name,
                 catalog.volume(name)?,
-                frontend.target()?,
+                Endpoints::of(frontend)?,
                 &frontend.sessions()?,
                 budget,
             )?),
@@ -186,7 +202,7 @@ impl Views<'_> {
                 &key.volume,
                 &key.name,
                 catalog.snapshot(&key.volume, &key.name)?,
-                frontend.target()?,
+                Endpoints::of(frontend)?,
                 budget,
             )?),
             Query::Snapshots(volume, page) => {
@@ -195,7 +211,7 @@ impl Views<'_> {
                     None => catalog.snapshots.iter().collect(),
                 };
 
-                let target = frontend.target()?;
+                let target = Endpoints::of(frontend)?;
                 let records = records
                     .into_iter()
                     .filter(|((volume, _), _)| grant.covers(volume))
@@ -261,7 +277,7 @@ impl Views<'_> {
         is_selected: impl Fn(&str, &Volume) -> bool,
         frontend: &dyn Frontend,
     ) -> PoolResult<Page<VolumeView>> {
-        let target = frontend.target()?;
+        let target = Endpoints::of(frontend)?;
         let sessions = frontend.sessions()?;
         let budget = &mut CountBudget::new(frontend.now());
         let selected =
@@ -429,7 +445,7 @@ impl Views<'_> {
         &self,
         name: &str,
         volume: &Volume,
-        (target, portals): (String, Vec<String>),
+        Endpoints { target, portals, nvme }: Endpoints,
         sessions: &BTreeSet<String>,
         budget: &mut CountBudget,
     ) -> PoolResult<VolumeView> {
@@ -453,6 +469,7 @@ impl Views<'_> {
             target,
             lun: volume.lun,
             portals,
+            nvme: nvme.filter(|_| self.storage.catalog().is_nvme(volume)),
             mappings: self.mapping_views(volume),
             connected: self.storage.catalog().connected_hosts(volume, sessions),
             snapshots: self.storage.catalog().snapshots_of(name).count() as u64,
@@ -481,7 +498,7 @@ impl Views<'_> {
         volume: &str,
         name: &str,
         snapshot: &Snapshot,
-        (target, portals): (String, Vec<String>),
+        Endpoints { target, portals, nvme }: Endpoints,
         budget: &mut CountBudget,
     ) -> PoolResult<SnapshotView> {
         let export = self.storage.catalog().snapshot_exports.get(&format!("{volume}@{name}"));
@@ -500,6 +517,7 @@ impl Views<'_> {
             wwn: self.storage.exports().wwn(self.storage.catalog().volume(volume)?.id_of(snapshot)),
             target,
             portals,
+            nvme: nvme.filter(|_| export.is_some_and(|export| self.storage.catalog().is_nvme(export))),
             mappings: export.map(|export| self.mapping_views(export)).unwrap_or_default(),
         })
     }

@@ -4,8 +4,11 @@
 pub const POOL: &str = "^[a-z][a-z0-9-]{0,14}$";
 /// A schedule's name.
 pub const SCHEDULE: &str = "^[A-Za-z0-9][A-Za-z0-9._-]{0,39}$";
-/// The name of an initiator or target.
+/// The name of a target.
 pub const ISCSI_NAME: &str = r"^([iI][qQ][nN]|[eE][uU][iI]|[nN][aA][aA])\.[A-Za-z0-9][A-Za-z0-9.:_-]{0,218}$";
+/// An iSCSI name or an NQN.
+pub const INITIATOR: &str =
+    r"^([iInN][qQ][nN]|[eE][uU][iI]|[nN][aA][aA])\.[A-Za-z0-9][A-Za-z0-9.:_-]{0,218}$";
 /// A CHAP secret.
 pub const CHAP_SECRET: &str = "^[!-~]{12,255}$";
 /// A label's key.
@@ -86,6 +89,9 @@ mod tests {
         compare(POOL, &["a", &text(15)], |name| names::check_pool(name).is_ok());
         compare(SCHEDULE, &["a", &text(40)], |name| schedules::check_schedule_name(name).is_ok());
         compare(ISCSI_NAME, &["IQN.a", "naa.1", &format!("eui.{}", text(219))], |name| {
+            names::check_target(name).is_ok()
+        });
+        compare(INITIATOR, &["IQN.a", "naa.1", &format!("nqn.{}", text(219))], |name| {
             names::initiator(name).is_ok()
         });
         compare(CHAP_SECRET, &[&text(12), &text(255)], |secret| names::check_secret(secret).is_ok());

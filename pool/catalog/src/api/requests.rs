@@ -577,8 +577,8 @@ pub struct MapOptions {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LunRelease {
-    /// The initiator's iSCSI name.
-    #[schemars(pattern(patterns::ISCSI_NAME))]
+    /// The initiator's iSCSI name or NQN.
+    #[schemars(pattern(patterns::INITIATOR))]
     pub initiator: String,
     /// The LUNs. Those that are not stale are unaffected.
     #[schemars(with = "Vec<u16>")]
@@ -627,19 +627,19 @@ pub struct NewHost {
     /// Its name, which is also its CHAP user name.
     #[schemars(pattern(NAME_PATTERN))]
     pub name: String,
-    /// Its iSCSI names.
-    #[schemars(length(min = 1), inner(pattern(patterns::ISCSI_NAME)))]
+    /// Its iSCSI names, or else its NQNs, with which it uses NVMe/TCP.
+    #[schemars(length(min = 1), inner(pattern(patterns::INITIATOR)))]
     pub initiators: Vec<String>,
     /// Its groups.
     #[serde(default)]
     #[schemars(inner(pattern(NAME_PATTERN)))]
     pub groups: Vec<String>,
     /// Require CHAP with a generated secret. That is the default for a new host, and a host that exists keeps its setting. With false,
-    /// any machine that claims one of the iSCSI names can log in.
+    /// any machine that claims one of its names can log in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "bool")]
     pub chap: Option<bool>,
-    /// Require CHAP with this secret, whatever `chap` says.
+    /// Require CHAP with this secret, whatever `chap` says. A host with NQNs needs a DH-HMAC-CHAP secret, `DHHC-1:...`.
     #[schemars(with = "Option<String>", pattern(patterns::CHAP_SECRET))]
     pub secret: Option<Secret>,
 }
@@ -650,11 +650,11 @@ pub struct NewHost {
 #[schemars(extend("if" = { "required": ["chap"], "properties": { "chap": { "const": false } } }))]
 #[schemars(extend("then" = { "properties": { "secret": { "type": "null" } } }))]
 pub struct HostUpdate {
-    /// iSCSI names to add.
-    #[schemars(inner(pattern(patterns::ISCSI_NAME)))]
+    /// iSCSI names or NQNs to add. A host cannot have both kinds.
+    #[schemars(inner(pattern(patterns::INITIATOR)))]
     pub add_initiators: Vec<String>,
-    /// iSCSI names to remove. Their sessions end. The host must keep at least one.
-    #[schemars(inner(pattern(patterns::ISCSI_NAME)))]
+    /// Names to remove. Their sessions end. The host must keep at least one.
+    #[schemars(inner(pattern(patterns::INITIATOR)))]
     pub remove_initiators: Vec<String>,
     /// Groups to join.
     #[schemars(inner(pattern(NAME_PATTERN)))]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{EncryptionView, ImportView, LunRelease, MoveView, PAGE_ITEMS_MAX, PageRequest, Revision};
 use crate::mirrors::MirrorRole;
-use crate::{Limits, PoolError, PoolResult, Retention, Role, Secret};
+use crate::{Limits, PoolError, PoolResult, Retention, Role, Secret, Transport};
 
 /// The result of a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -140,6 +140,18 @@ pub struct PoolView {
     pub node: Option<String>,
     /// The addresses that hosts connect to.
     pub portals: Vec<String>,
+    /// Where NVMe hosts connect. Null while it is offline, or has no host with an NQN.
+    #[serde(default)]
+    pub nvme: Option<NvmeView>,
+}
+
+/// A pool's NVMe subsystem. A volume's LUN is its namespace ID, and its WWN is its NGUID.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NvmeView {
+    /// Its NQN.
+    pub subsystem: String,
+    /// The addresses of the nodes that can serve the pool. A host must connect to all of them.
+    pub portals: Vec<String>,
 }
 
 /// The part of a [`PoolView`] that only the serving node knows.
@@ -183,6 +195,9 @@ pub struct PoolDetails {
     pub node: String,
     /// See [`PoolView::portals`].
     pub portals: Vec<String>,
+    /// See [`PoolView::nvme`].
+    #[serde(default)]
+    pub nvme: Option<NvmeView>,
 }
 
 impl PoolDetails {
@@ -324,6 +339,9 @@ pub struct VolumeView {
     pub lun: u16,
     /// The addresses that hosts connect to.
     pub portals: Vec<String>,
+    /// Set if its hosts use NVMe/TCP. They connect here, and not to `target` and `portals`.
+    #[serde(default)]
+    pub nvme: Option<NvmeView>,
     /// The hosts and groups that see it.
     pub mappings: Vec<MappingView>,
     /// The hosts that see it and are logged in.
@@ -421,6 +439,9 @@ pub struct SnapshotView {
     /// The addresses that hosts connect to.
     #[serde(default)]
     pub portals: Vec<String>,
+    /// Set if its hosts use NVMe/TCP. They connect here, and not to `target` and `portals`.
+    #[serde(default)]
+    pub nvme: Option<NvmeView>,
     /// The hosts and groups that see it.
     #[serde(default)]
     pub mappings: Vec<MappingView>,
@@ -460,11 +481,14 @@ pub struct HostView {
     /// Its ID and version.
     #[serde(flatten)]
     pub revision: Revision,
-    /// Its iSCSI names.
+    /// Its iSCSI names or NQNs.
     pub initiators: BTreeSet<String>,
+    /// The protocol that those names belong to.
+    #[serde(default)]
+    pub transport: Transport,
     /// Its groups.
     pub groups: BTreeSet<String>,
-    /// Whether all pools require CHAP.
+    /// Whether all pools require CHAP, or DH-HMAC-CHAP for NVMe.
     pub chap: bool,
     /// Whether a planned rotation is unfinished, so that an old secret is still valid.
     #[serde(default)]
@@ -491,7 +515,7 @@ pub struct HostView {
 pub struct HostSession {
     /// The pool.
     pub pool: String,
-    /// The initiator's iSCSI name.
+    /// The initiator's iSCSI name or NQN.
     pub initiator: String,
 }
 
@@ -598,7 +622,7 @@ pub struct PoolActivity {
 pub struct StaleLuns {
     /// The pool.
     pub pool: String,
-    /// The initiator's iSCSI name.
+    /// The initiator's iSCSI name or NQN.
     pub initiator: String,
     /// The initiator's host, or null if it no longer has one.
     pub host: Option<String>,
