@@ -6,7 +6,7 @@ import { copyable, whenLoaded } from '../ui/widgets.js';
 
 /**
  * @param {string} name
- * @param {string} secret A generated secret, which has only letters and digits.
+ * @param {string} secret A generated secret, which needs no quotes in a shell.
  */
 export function connectCommand(name, secret) {
   /** @type {Loaded<{commands: string}[]>} */

@@ -13,8 +13,29 @@ import { button, card, copyable, note, quiet, status, whenLoaded } from '../ui/w
 import { connectCommand } from './host-connect.js';
 import { hostTrafficCard } from './host-traffic.js';
 
+/** @typedef {import('../ui/fields.js').Values} Values */
+
 /** The API's limit on the LUNs in one request. */
 const RELEASE_LUNS_MAX = 1000;
+
+const TRANSPORTS = {
+  iscsi: { title: 'iSCSI', authentication: 'CHAP' },
+  nvme: { title: 'NVMe/TCP', authentication: 'DH-HMAC-CHAP' },
+};
+
+/** @param {{transport?: Api.Transport}} host */
+const termsOf = ({ transport = 'iscsi' }) => TRANSPORTS[transport];
+
+/** The transport of the first name in a form, or else that of the host. @type {(values: Values, host?: Api.Host) => Api.Transport} */
+function enteredTransport(values, host) {
+  const [first] = values.words('initiators');
+  if (!first) return host?.transport ?? 'iscsi';
+
+  return /^nqn\./i.test(first) ? 'nvme' : 'iscsi';
+}
+
+/** @type {(host: Api.Host, values: Values) => boolean} */
+const switchesTransport = (host, values) => enteredTransport(values, host) !== (host.transport ?? 'iscsi');
 
 /** @param {Api.AccessChange} reply */
 export const unreachedNote = ({ unreached = [] }) =>
@@ -42,24 +63,30 @@ function endingSessions({ name, initiators: all }, initiators = all) {
 /** @type {(host: Api.Host) => () => Child} */
 const sessionsNote = (host) => () => endingSessions(host);
 
-/** @type {(value: boolean, hint?: Child) => Field} */
-const chapField = (value, hint) => ({
+/** @type {(transport: Api.Transport, value: boolean, hint?: Child) => Field} */
+const chapField = (transport, value, hint) => ({
   name: 'chap',
-  label: 'Require CHAP with a generated secret',
+  label: `Require ${TRANSPORTS[transport].authentication} with a generated secret`,
   type: 'checkbox',
   value,
-  hint: hint || 'Without CHAP, any machine that claims the initiator name can log in.',
+  hint:
+    hint ||
+    (transport === 'nvme'
+      ? 'Without it, any machine that claims the NQN can connect. The host needs Linux 6.0 or later, built with NVMe authentication.'
+      : 'Without CHAP, any machine that claims the initiator name can log in.'),
 });
 
 /** @type {(host?: Api.Host, warning?: Child) => Field[]} */
 const identityFields = (host, warning) => [
   {
     name: 'initiators',
-    label: 'Initiator names',
+    label: 'iSCSI names or NQNs',
     required: true,
     value: host?.initiators.join(' '),
-    placeholder: 'iqn.2001-04.com.example:web1',
-    hint: warning || 'On Linux, the name is in /etc/iscsi/initiatorname.iscsi. Separate several with spaces.',
+    placeholder: 'iqn.… or nqn.…',
+    hint:
+      warning ||
+      'For iSCSI, enter the name in /etc/iscsi/initiatorname.iscsi on Linux. For NVMe/TCP, enter the NQN in /etc/nvme/hostnqn. Separate several of one kind with spaces.',
   },
   {
     name: 'groups',
@@ -81,8 +108,8 @@ function resultDialog(reply) {
       unreachedNote(reply),
       secret && [
         note('warn', 'Store the secret now. It is not shown again.'),
-        copyable('CHAP user', name),
-        copyable('CHAP secret', secret),
+        reply.transport !== 'nvme' && copyable('CHAP user', name),
+        copyable(`${termsOf(reply).authentication} secret`, secret),
         connectCommand(name, secret),
       ],
     ],
@@ -93,7 +120,7 @@ export const newHost = () =>
   openForm({
     title: 'New host',
     action: 'Create',
-    fields: () => [nameField(), ...identityFields(), chapField(true)],
+    fields: (values) => [nameField(), ...identityFields(), chapField(enteredTransport(values), true)],
     async submit(values) {
       /** @type {Api.Host & Api.AccessChange} */
       const host = await request('POST', 'hosts', {
@@ -108,7 +135,7 @@ export const newHost = () =>
     },
   });
 
-/** @type {(host: Api.Host, values: import('../ui/fields.js').Values) => string[]} */
+/** @type {(host: Api.Host, values: Values) => string[]} */
 function removedInitiators(host, values) {
   const kept = values.words('initiators').map((name) => name.toLowerCase());
   return host.initiators.filter((name) => !kept.includes(name));
@@ -127,7 +154,11 @@ const edit = (host) =>
         return text && status('warn', text);
       });
 
-      return [...identityFields(host, byName), chapField(host.chap, bySecret)];
+      const transport = enteredTransport(values, host);
+      const replacesSecret = host.chap && values.flag('chap') && switchesTransport(host, values);
+      const byTransport = replacesSecret && status('warn', `The host switches to ${TRANSPORTS[transport].title}, and gets a new secret.`);
+
+      return [...identityFields(host, byName), chapField(transport, host.chap, bySecret || byTransport)];
     },
     submit: (values) =>
       request('PATCH', hostPath(host), {
@@ -135,7 +166,8 @@ const edit = (host) =>
         remove_initiators: removedInitiators(host, values),
         add_groups: values.words('groups').filter((name) => !host.groups.includes(name)),
         remove_groups: host.groups.filter((name) => !values.words('groups').includes(name)),
-        ...(values.flag('chap') !== host.chap && { chap: !host.chap }),
+        // Each transport has its own kind of secret.
+        ...((values.flag('chap') !== host.chap || switchesTransport(host, values)) && { chap: values.flag('chap') }),
       }).then(resultDialog),
   });
 
@@ -147,7 +179,7 @@ const newSecret = (host, reason) =>
     intro: host.chap ? reason : sessionsNote(host),
     warning: host.chap
       ? 'Unless you keep the old secret, the host needs the new one to log in again.'
-      : 'This host does not use CHAP yet. From now on, it needs the secret to log in. Edit can turn CHAP off again.',
+      : `This host does not use ${termsOf(host).authentication} yet. From now on, it needs the secret to log in. Edit can turn that off again.`,
     fields: (values) => [
       host.chap && {
         name: 'keep',
@@ -201,12 +233,12 @@ const remove = (rows) =>
   });
 
 /** @param {Api.Host} host */
-const howToConnect = ({ name, chap }) =>
+const howToConnect = ({ name, chap, transport }) =>
   openDialog(() => ({
     title: `Connect ${name}`,
     body: [
       unreachedText() && note('warn', `${unreachedText()} The command omits those pools.`),
-      chap && note('info', "Replace SECRET with the host's CHAP secret."),
+      chap && note('info', `Replace SECRET with the host's ${termsOf({ transport }).authentication} secret.`),
       connectCommand(name, 'SECRET'),
     ],
   }));
@@ -225,10 +257,11 @@ const hostTable = (rows) =>
         value: ({ connected }) => Number(connected),
         cell: ({ connected }) => (connected ? status('ok', 'connected') : quiet('not connected')),
       },
+      { title: 'Transport', value: (host) => termsOf(host).title, secondary: true },
       { title: 'Initiators', value: ({ initiators }) => names(initiators), secondary: true },
       { title: 'Groups', value: ({ groups }) => names(groups), secondary: true },
       {
-        title: 'CHAP',
+        title: 'Authentication',
         value: ({ chap }) => Number(chap),
         cell(host) {
           if (host.has_old_secret) return status('warn', 'old secret valid');

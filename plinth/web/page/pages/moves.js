@@ -21,20 +21,23 @@ export const moveVolume = (volume) =>
   openForm({
     title: `Move ${fullName(volume)} to another pool`,
     action: 'Move',
-    intro: 'The volume stays in use, and keeps its snapshots, mappings and WWN. I/O pauses briefly at the end.',
-    warning: 'Each host that is logged in must use the volume through multipath, or it loses the disk when the move ends.',
+    intro: !volume.nvme && 'The volume stays in use, and keeps its snapshots, mappings and WWN. I/O pauses briefly at the end.',
+    warning: volume.nvme
+      ? 'A volume cannot move while it is mapped to NVMe/TCP hosts. Unmap it first, and map it again after the move.'
+      : 'Each host that is logged in must use the volume through multipath, or it loses the disk when the move ends.',
     fields(values) {
       const choices = poolField().choices?.filter(({ value }) => value !== volume.pool);
       const to = values.text('pool') || choices?.[0]?.value;
 
       return [
         { ...poolField(), label: 'To pool', choices, hint: !to && 'No other pool is online.' },
-        volume.connected.length > 0 && {
-          name: 'has_multipath',
-          label: `Multipath is set up on ${names(volume.connected)}`,
-          type: 'checkbox',
-          required: true,
-        },
+        !volume.nvme &&
+          volume.connected.length > 0 && {
+            name: 'has_multipath',
+            label: `Multipath is set up on ${names(volume.connected)}`,
+            type: 'checkbox',
+            required: true,
+          },
         to &&
           isEncrypted(volume.pool) &&
           !isEncrypted(to) && {

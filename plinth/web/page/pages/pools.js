@@ -102,7 +102,7 @@ function summary(pool, usage) {
 }
 
 /** @param {Api.Pool} pool */
-function detailsCard({ name, node, portals, target, usage }) {
+function detailsCard({ name, node, portals, target, nvme, usage }) {
   const integrity = usage && loadIntegrity(name).data;
 
   return card(
@@ -113,6 +113,8 @@ function detailsCard({ name, node, portals, target, usage }) {
       ['Served by', node ?? quiet('no node')],
       ['Portals', names(portals)],
       ['Target', code(target)],
+      nvme && ['NVMe portals', names(nvme.portals)],
+      nvme && ['NVMe subsystem', code(nvme.subsystem)],
       usage && ['Snapshots', count(usage.snapshots)],
       usage && ['Reserved', bytes(usage.reserved_bytes)],
       usage && ['Metadata', `${bytes(usage.metadata_used_bytes)} of ${bytes(usage.metadata_bytes)} used`],

@@ -188,7 +188,7 @@ export function snapshotTable(rows, scope) {
       rows.some((row) => row.locked_until) && { title: 'Locked until', value: (row) => dateTime(row.locked_until) },
       hasMappings && {
         title: 'Mapped to',
-        value: (row) => row.mappings?.map(({ host, lun }) => `${host} (LUN ${lun})`).join(', '),
+        value: (row) => row.mappings?.map(({ host, lun }) => `${host} (${row.nvme ? 'namespace' : 'LUN'} ${lun})`).join(', '),
         secondary: true,
       },
     ],

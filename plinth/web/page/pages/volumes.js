@@ -102,7 +102,7 @@ const volumeTable = (volumes) =>
           { label: 'Delete', many: forms.deleteVolumes, applies: canDelete, danger: true },
         ]
       : [],
-    empty: 'No volumes yet. A volume is a disk that your hosts use over iSCSI.',
+    empty: 'No volumes yet. A volume is a disk that your hosts use over iSCSI or NVMe/TCP.',
   });
 
 /** @returns {Page} */
@@ -136,9 +136,9 @@ function hostsCard(volume) {
         value: ({ host }) => host,
         cell: ({ host, group }) => [host, group && tag('group'), volume.connected.includes(host) && tag('connected', 'ok')],
       },
-      { title: 'LUN', value: ({ lun }) => lun ?? volume.lun, numeric: true },
+      { title: volume.nvme ? 'Namespace' : 'LUN', value: ({ lun }) => lun ?? volume.lun, numeric: true },
       { title: 'Access', value: ({ read_only }) => (read_only ? 'read-only' : 'read-write') },
-      { title: 'CHAP', value: ({ chap }) => (chap ? 'required' : 'off'), secondary: true },
+      { title: 'Authentication', value: ({ chap }) => (chap ? 'required' : 'off'), secondary: true },
     ],
     actions: [
       isAdmin() && canChange(volume) && { label: 'Unmap', many: (mappings) => forms.unmapVolumes([volume], mappings), danger: true },
@@ -210,9 +210,9 @@ function detailsCard(volume) {
           isAdmin() && canChange(volume) && button('Edit labels', () => forms.editLabels(volume), 'link'),
         ],
       ],
-      ['Portals', names(volume.portals)],
-      ['Target', code(volume.target)],
-      ['WWN', code(volume.wwn)],
+      ['Portals', names((volume.nvme ?? volume).portals)],
+      volume.nvme ? ['NVMe subsystem', code(volume.nvme.subsystem)] : ['Target', code(volume.target)],
+      [volume.nvme ? 'NGUID' : 'WWN', code(volume.wwn)],
     ]),
   );
 }

@@ -15,6 +15,14 @@ declare namespace Api {
     disk_removal?: DiskRemoval | null;
     node: string | null;
     portals: string[];
+    nvme?: Nvme | null;
+  }
+
+  type Transport = 'iscsi' | 'nvme';
+
+  interface Nvme {
+    subsystem: string;
+    portals: string[];
   }
 
   interface Encryption {
@@ -75,6 +83,8 @@ declare namespace Api {
     target: string;
     lun: number;
     portals: string[];
+    /** Replaces `target` and `portals` while its hosts use NVMe/TCP. */
+    nvme?: Nvme | null;
     mappings: Mapping[];
     connected: string[];
     snapshots: number;
@@ -90,6 +100,7 @@ declare namespace Api {
     created: number;
     schedule: string | null;
     locked_until?: number | null;
+    nvme?: Nvme | null;
     mappings?: Mapping[];
   }
 
@@ -150,6 +161,7 @@ declare namespace Api {
   interface Host extends Revision {
     name: string;
     initiators: string[];
+    transport?: Transport;
     groups: string[];
     chap: boolean;
     has_old_secret?: boolean;
@@ -162,6 +174,7 @@ declare namespace Api {
   /** The reply to a change of a host or token. */
   interface AccessChange {
     name: string;
+    transport?: Transport;
     secret?: string;
     unreached?: string[];
   }

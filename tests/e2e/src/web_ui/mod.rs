@@ -57,6 +57,7 @@ const STORAGE_STEPS: &[UiStep] = &[
     ("reserved space", dialogs::reserved_space_is_not_offered),
     ("scrub schedule", dialogs::scrub_schedule_is_kept),
     ("hosts", hosts::dialogs_give_a_secret_and_can_undo_it),
+    ("NVMe host", hosts::nvme_host_gets_its_kind_of_secret),
     ("tokens and users", storage::tokens_and_users),
     ("settings", storage::export_undoes_a_setting),
     ("all pages", storage::all_pages_fit_a_phone),
