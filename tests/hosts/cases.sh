@@ -100,7 +100,7 @@ package_installs() {
 
 firewall_definitions_agree() {
     local profile
-    for profile in plinth-{iscsi,node,witness}; do
+    for profile in plinth-{iscsi,nvme,node,witness}; do
         on san1 cat "/usr/lib/firewalld/services/$profile.xml" | awk -F '"' '/<port / { print $2, $4 }' | diff - <(profile_ports "$profile")
     done
 }
