@@ -56,6 +56,8 @@ pub struct Topology {
     pub replicas: Vec<[SocketAddr; 2]>,
     /// The addresses that no other machine may have.
     pub floating: Vec<IpAddr>,
+    /// Where NVMe hosts connect to the nodes. It is empty if there are no such hosts.
+    pub nvme_portals: Vec<SocketAddr>,
     /// See [`SurveyRequest::is_complete`].
     pub is_complete: bool,
     /// The Ceph images that all members but the witness use.
@@ -151,6 +153,30 @@ impl Surveyed<'_> {
         self.survey.engines.iter().any(|engine| engine == PortUse::Administration.engine())
     }
 
+    /// The NVMe/TCP ports of `target` on the networks that this host shares with it.
+    fn nvme_endpoints_of(&self, target: &Surveyed<'_>, topology: &Topology) -> Vec<Endpoint> {
+        let serves = target.survey.engines.iter().any(|engine| engine == PortUse::Nvme.engine());
+        let mut addresses = Vec::new();
+
+        for &portal in &topology.nvme_portals {
+            let ip = portal.ip();
+            let is_neighbour =
+                self.interface(ip).is_none() && self.survey.interfaces.iter().any(|own| own.covers(ip));
+
+            if serves && is_neighbour && target.interface(ip).is_some() {
+                addresses.push(portal);
+                addresses.extend(
+                    (portal.port() == nvme::PORT).then_some(SocketAddr::new(ip, nvme::DISCOVERY_PORT)),
+                );
+            }
+        }
+
+        addresses
+            .into_iter()
+            .map(|address| Endpoint { address, purpose: PortUse::Nvme, is_alternative: false })
+            .collect()
+    }
+
     /// The ports of `target` that this host connects to.
     fn endpoints_of(&self, target: &Surveyed<'_>, topology: &Topology) -> Vec<Endpoint> {
         if !self.member.is_node() || self.member.host == target.member.host {
@@ -201,6 +227,8 @@ impl Surveyed<'_> {
                     .then(|| endpoint(&(ISCSI_PORT, PortUse::Iscsi))),
             );
         }
+
+        endpoints.extend(self.nvme_endpoints_of(target, topology));
         endpoints
     }
 }
@@ -367,9 +395,11 @@ impl Report {
         endpoint: Endpoint,
         failure: &ProbeFailure,
     ) {
-        // A firewall may admit only clients to the iSCSI port, pools need no locks, and ssh can stand in for the channel.
-        let is_essential =
-            !matches!(endpoint.purpose, PortUse::Iscsi | PortUse::Locks | PortUse::Administration);
+        // A firewall may admit only clients to the iSCSI and NVMe ports, pools need no locks, and ssh can stand in for the channel.
+        let is_essential = !matches!(
+            endpoint.purpose,
+            PortUse::Iscsi | PortUse::Nvme | PortUse::Locks | PortUse::Administration
+        );
         let severity =
             if is_essential && !endpoint.is_alternative { Severity::Error } else { Severity::Warning };
         self.has_blocked_alternative |= is_essential && endpoint.is_alternative;

@@ -1,5 +1,6 @@
 //! `plinth doctor`.
 use std::ffi::OsString;
+use std::net::SocketAddr;
 
 use anyhow::Result;
 use base::SharedSort;
@@ -7,6 +8,8 @@ use base::text::escape_unprintable;
 use clap::Parser;
 use ha_admin::ssh::Prompts;
 use ha_cluster::node::api::NodeStanding;
+use pool_api::PoolClient;
+use pool_catalog::api::{Caller, Credential};
 use tool::Terminal;
 
 use crate::cluster::doctor::{self, Role, Topology};
@@ -81,6 +84,24 @@ fn pool_images(cluster_conf: &str) -> Vec<String> {
         .collect()
 }
 
+/// The NVMe/TCP portals of the pools that are online.
+fn nvme_portals(root: &base::Root) -> Vec<SocketAddr> {
+    let caller =
+        Caller { name: "doctor".to_owned(), credential: Credential::Role(pool_catalog::Role::Admin) };
+    // The survey reports a daemon that does not respond.
+    let pools = PoolClient::new(root, caller).without_retries().pools().unwrap_or_default();
+    let mut addresses: Vec<SocketAddr> = Vec::new();
+
+    for portal in pools.into_iter().filter_map(|pool| pool.nvme).flat_map(|view| view.portals) {
+        if let Ok(address) = portal.parse::<SocketAddr>()
+            && !addresses.contains(&address)
+        {
+            addresses.push(address);
+        }
+    }
+    addresses
+}
+
 /// Checks this host or its cluster. Returns the names of the hosts, and the findings with the worst first.
 pub fn examine(t: &Terminal<'_>, is_local: bool) -> Result<(Vec<String>, Vec<Finding>)> {
     let hosts = SetupHosts::new(t, None, Prompts::Forbidden);
@@ -94,6 +115,7 @@ pub fn examine(t: &Terminal<'_>, is_local: bool) -> Result<(Vec<String>, Vec<Fin
             Topology {
                 replicas: doctor::configured_replicas(&t.root)?,
                 floating,
+                nvme_portals: if is_local { Vec::new() } else { nvme_portals(&t.root) },
                 images: pool_images(&text),
                 ..Topology::of_cluster(&conf, &host)
             }

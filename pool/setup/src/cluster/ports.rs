@@ -43,6 +43,7 @@ pub enum PortUse {
     Locks,
     Iscsi,
     Administration,
+    Nvme,
 }
 
 impl PortUse {
@@ -52,7 +53,7 @@ impl PortUse {
             PortUse::Membership | PortUse::Locks => "cluster",
             PortUse::Replication => "replicator",
             PortUse::Witness => "witness",
-            PortUse::Iscsi => "target",
+            PortUse::Iscsi | PortUse::Nvme => "target",
             PortUse::Administration => "admin",
         }
     }
@@ -65,6 +66,7 @@ impl PortUse {
             }
             PortUse::Witness => "plinth-witness",
             PortUse::Iscsi => "plinth-iscsi",
+            PortUse::Nvme => "plinth-nvme",
         }
     }
 }
@@ -86,6 +88,7 @@ impl fmt::Display for Endpoint {
             PortUse::Witness => ("TCP", "witness"),
             PortUse::Locks => ("TCP", "locks"),
             PortUse::Iscsi => ("TCP", "iSCSI"),
+            PortUse::Nvme => ("TCP", "NVMe"),
             PortUse::Administration => ("TCP", "administration"),
         };
 
