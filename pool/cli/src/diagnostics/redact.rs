@@ -129,7 +129,7 @@ pub fn drbd_conf(text: &str) -> String {
 
 /// Redacts a command's output or a log, which can quote the administrator's commands and their errors.
 pub fn output(text: &str) -> String {
-    static RULES: LazyLock<[Regex; 5]> = LazyLock::new(|| {
+    static RULES: LazyLock<[Regex; 6]> = LazyLock::new(|| {
         [
             // A webhook's path is its secret.
             r#"(https?://[^/\s"']+/)[^\s"']+"#,
@@ -138,6 +138,8 @@ pub fn output(text: &str) -> String {
             r#"(?i)(\s--?(?:pass\w*|secret|token|user)[ =]|\s-[Pu] )[^\s"]{2,}"#,
             // The kernel's command line, on a host that boots from iSCSI.
             r"(=iscsi:)[^@\s]+@",
+            // The secret of an NVMe host.
+            r"(DHHC-1:\d\d:)[A-Za-z0-9+/=]+",
         ]
         .map(regex)
     });
@@ -190,5 +192,10 @@ mod tests {
                     handler: smtp://ann:1/hunter2@mail?to=a@b ipmitool -P hunter2 --password hunter2\nnetroot=iscsi:ann:hunter2@10.0.0.1\n$ iscsiadm -P 1";
 
         check(output, text, &["Heuristic: 'check", "https://chat/", "10.0.0.1", "-P 1"]);
+    }
+
+    #[test]
+    fn logs_lose_nvme_secrets() {
+        check(output, "nvme connect -S DHHC-1:00:a+b/hunter2==: -n nqn.a", &["DHHC-1:00:", "-n nqn.a"]);
     }
 }
