@@ -25,6 +25,8 @@ pub struct NodeSettings {
     pub metrics: Option<SocketAddr>,
     /// The target's driver options.
     pub iscsi: String,
+    /// The TCP port for NVMe hosts. `None` means the standard one.
+    pub nvme_port: Option<u16>,
     /// The number of target threads.
     pub threads: usize,
     /// Whether volumes and replicas get a block device only on request.

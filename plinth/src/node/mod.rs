@@ -116,6 +116,9 @@ struct Arguments {
     /// Comma-separated target parameters, as for tgtd: portal=HOST:PORT, nop_interval=N, nop_count=N
     #[arg(long, value_name = "PARAMS", default_value = "")]
     iscsi: Vec<String>,
+    /// TCP port for NVMe hosts, which opens once a host has an NQN; defaults to 4420, and then discovery also uses 8009
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    nvme_port: Option<u16>,
     /// Number of target threads; 0 means one per core
     #[arg(long, value_name = "N", default_value_t = 0)]
     threads: usize,
@@ -176,6 +179,7 @@ fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Resul
             metrics: arguments.metrics,
             iscsi: arguments.iscsi.into_iter().filter(|s| !s.is_empty()).collect::<Vec<_>>().join(","),
             threads: arguments.threads,
+            nvme_port: arguments.nvme_port,
             no_automatic_devices: arguments.no_automatic_devices,
         },
     };

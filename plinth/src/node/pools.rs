@@ -114,6 +114,10 @@ impl PoolHost for NodeContext {
         self.registry.get(name)
     }
 
+    fn nvme_port(&self) -> u16 {
+        self.settings.nvme_port.unwrap_or(nvme::PORT)
+    }
+
     fn fence_service(&self) -> Option<pool_engine::FenceService> {
         super::witness::fence_service(self)
     }
@@ -151,6 +155,7 @@ impl Subsystem for Pools {
         let Some(manager) = manager(context) else { return Ok(()) };
 
         manager.join_cluster()?;
+        manager.start_nvme()?;
         Ok(manager.start_local_pools()?)
     }
 

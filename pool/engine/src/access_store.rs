@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base::{Entropy, lock};
-use ha_engine::state::{CommitError, Key, SectionRules, State, StateHandle, Transaction};
+use ha_engine::state::{CommitError, Enforcer, Key, SectionRules, State, StateHandle, Transaction};
 use pool_catalog::api::{HostView, Revision};
 use pool_catalog::directory::{ChangeContext, Directory, HOSTS, SECTIONS, TOKENS};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
@@ -83,6 +83,13 @@ impl AccessStore {
         });
 
         AccessStore { state, latest: Mutex::default() }
+    }
+
+    /// Calls `apply` after each change of the directory, which waits for it. See [`StateHandle::enforce`].
+    pub(crate) fn enforce(&self, name: &str, apply: impl Fn() -> PoolResult + Send + 'static) -> PoolResult<Enforcer> {
+        self.state
+            .enforce(name, &SECTIONS, move |_| Ok(apply()?))
+            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot start a thread: {e}")))
     }
 
     /// The directory as this node last knew it. It is `None` while a node of release 0.4 may be in the cluster, and each pool's

@@ -1,4 +1,4 @@
-//! A pool's iSCSI target.
+//! A pool's target, which serves both iSCSI and NVMe hosts.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -9,6 +9,7 @@ use base::Entropy;
 use block::BlockDevice;
 use linux::interfaces;
 use pool_api::operations::PoolDefinition;
+use pool_catalog::api::NvmeView;
 use pool_catalog::imports::Import;
 use pool_catalog::{Catalog, ErrorKind, Extension, Handover, Host, LunAccess, PoolError, PoolResult};
 use pool_crypto::{DataKey, KeySlots};
@@ -27,6 +28,7 @@ use crate::ha_target::agents;
 use crate::host::PoolHost;
 use crate::import_source::ImportSources;
 use crate::router::Router;
+use crate::subsystems::{NamespaceTable, NodeReport, NvmeService};
 
 mod handover;
 pub(crate) mod health;
@@ -46,6 +48,9 @@ pub(crate) struct TargetFrontend {
     pub removed_device: Option<String>,
     pub sources: ImportSources,
     router: Arc<Router>,
+    nvme: Arc<NvmeService>,
+    /// Whether the exports are complete, so that NVMe hosts may be shown them.
+    has_opened: bool,
     engine: TargetHandle,
     keeper: Keeper,
     pool: PoolDefinition,
@@ -77,6 +82,7 @@ impl TargetFrontend {
     pub fn create(
         host: Arc<dyn PoolHost>,
         router: Arc<Router>,
+        nvme: Arc<NvmeService>,
         config: PoolConfig,
         keeper: Keeper,
     ) -> PoolResult<TargetFrontend> {
@@ -109,6 +115,8 @@ impl TargetFrontend {
             removed_device: None,
             sources: ImportSources::default(),
             router,
+            nvme,
+            has_opened: false,
             engine,
             keeper,
             pool,
@@ -137,7 +145,46 @@ impl TargetFrontend {
 
         self.reconnects_until =
             (has_bindings || !self.luns.is_empty()).then(|| Instant::now() + RECONNECT_PERIOD);
+
+        self.has_opened = true;
+        self.publish_namespaces(catalog);
         self.serve(&ServiceTargetOp::Open)
+    }
+
+    fn publish_namespaces(&self, catalog: &Catalog) {
+        let exports = self.luns.iter().filter_map(|(name, (volume, _))| Some((&**volume, catalog.unit(name)?.size_bytes)));
+
+        self.nvme.serve(&self.pool.target, NamespaceTable::of(exports));
+    }
+
+    /// The NVMe portals of all running nodes, and the reports of the standbys among them.
+    pub fn nvme_paths(&self) -> (Vec<SocketAddr>, BTreeMap<String, NodeReport>) {
+        let standbys = self.nvme.standbys(&self.pool.target);
+        let mut portals = self.nvme.own_portals(&self.pool.target);
+        portals.extend(standbys.values().flat_map(|standby| &standby.portals));
+
+        (portals, standbys)
+    }
+
+    pub fn nvme_problems(&self) -> Vec<String> {
+        self.nvme.problems(&self.pool.target)
+    }
+
+    /// The addresses that hosts should use, of those that the target listens on.
+    fn advertised(&self, listening: &[SocketAddr]) -> PoolResult<Vec<String>> {
+        let mut portals = reachable_portals(listening)
+            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot list this host's addresses: {e}")))?;
+
+        // A pool that does not fail over must not advertise another service's address, unless it has no other.
+        if let Some(conf) = self.config.portals.is_empty().then(|| self.host.cluster_conf()).flatten() {
+            let floating = crate::config::floating_addresses(&conf);
+            let is_fixed = |portal: &SocketAddr| !floating.contains(&portal.ip());
+            if portals.iter().any(is_fixed) {
+                portals.retain(is_fixed);
+            }
+        }
+
+        Ok(portals.iter().map(SocketAddr::to_string).collect())
     }
 
     /// Fails if something else has closed the target, such as an eviction from the cluster.
@@ -150,7 +197,14 @@ impl TargetFrontend {
     }
 
     fn holder_states(&self) -> PoolResult<BTreeMap<String, HolderState>> {
-        self.host.service_targets().device_holders.of(&self.pool.target, Instant::now()).ok_or_else(closed)
+        let holders = self.host.service_targets().device_holders.of(&self.pool.target, Instant::now());
+        let mut holders = holders.ok_or_else(closed)?;
+
+        // An NVMe host keeps its devices until it has also removed its paths to the standby, which reports that with a delay.
+        for host in self.nvme.standbys(&self.pool.target).into_values().flat_map(|standby| standby.paths.into_keys()) {
+            holders.entry(host).or_insert(HolderState::Leaving);
+        }
+        Ok(holders)
     }
 
     fn free_slot(&self, lun: u16) -> u64 {
@@ -338,7 +392,11 @@ impl Frontend for TargetFrontend {
         };
         self.host.service_targets().keepers.set(&self.pool.target, pool);
 
-        self.engine.export_pool(&self.pool.target, exports, devices).map_err(refused)
+        self.engine.export_pool(&self.pool.target, exports, devices).map_err(refused)?;
+        if self.has_opened {
+            self.publish_namespaces(catalog);
+        }
+        Ok(())
     }
 
     fn take_over(&mut self, wwn_prefix: &str, handover: &Handover) -> PoolResult {
@@ -381,24 +439,21 @@ impl Frontend for TargetFrontend {
     fn target(&self) -> PoolResult<(String, Vec<String>)> {
         let portals =
             if self.config.portals.is_empty() { &self.engine.portals() } else { &self.config.portals };
-        let mut portals = reachable_portals(&portals.iter().map(|portal| portal.address).collect::<Vec<_>>())
-            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot list this host's addresses: {e}")))?;
+        let listening = Vec::from_iter(portals.iter().map(|portal| portal.address));
 
-        // A pool that does not fail over must not advertise another service's address, unless it has no other.
-        if let Some(conf) = self.config.portals.is_empty().then(|| self.host.cluster_conf()).flatten() {
-            let floating = crate::config::floating_addresses(&conf);
-            let is_fixed = |portal: &SocketAddr| !floating.contains(&portal.ip());
-            if portals.iter().any(is_fixed) {
-                portals.retain(is_fixed);
-            }
-        }
+        Ok((self.pool.target.clone(), self.advertised(&listening)?))
+    }
 
-        Ok((self.pool.target.clone(), portals.iter().map(SocketAddr::to_string).collect()))
+    fn nvme(&self) -> PoolResult<Option<NvmeView>> {
+        let portals = self.advertised(&self.nvme.portals(&self.pool.target))?;
+
+        Ok((!portals.is_empty()).then(|| NvmeView { subsystem: nvme::subsystem_of(&self.pool.target), portals }))
     }
 }
 
 impl Drop for TargetFrontend {
     fn drop(&mut self) {
+        self.nvme.stop_serving(&self.pool.target);
         agents::before_close(&*self.host, &self.pool.target);
 
         // Only a close reports that commands are still in flight.

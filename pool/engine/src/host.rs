@@ -30,6 +30,8 @@ pub trait PoolHost: TargetHost {
     fn provides_device(&self, path: &str) -> bool;
     /// One of the daemon's devices.
     fn device(&self, name: &str) -> Option<Arc<dyn block::BlockDevice>>;
+    /// The TCP port for NVMe hosts.
+    fn nvme_port(&self) -> u16;
     /// This node's fence service, if it is running.
     fn fence_service(&self) -> Option<FenceService>;
     /// This node's incarnation in its cluster.

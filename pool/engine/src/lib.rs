@@ -44,6 +44,7 @@ mod router;
 mod served_pool;
 mod shared_pools;
 mod stalls;
+mod subsystems;
 mod timed_disk;
 mod transfers;
 mod watch;

@@ -29,6 +29,7 @@ use crate::host::PoolHost;
 use crate::mirrors::Listeners;
 use crate::pool_thread;
 use crate::router::{Destination, Router, RouterHost};
+use crate::subsystems::{NvmeService, PoolOwner};
 use crate::transfers::{PoolEndpoint, TransferCommands};
 use crate::worker::{PoolWorker, released, wait_for_reply};
 
@@ -47,22 +48,26 @@ pub struct PoolManager {
     host: Weak<dyn PoolHost>,
     workers: Mutex<BTreeMap<String, Arc<PoolWorker>>>,
     pub(crate) router: Arc<Router>,
+    pub(crate) nvme: Arc<NvmeService>,
     listeners: Arc<Listeners>,
     transfer_commands: TransferCommands,
     /// Held while local pools are added or removed.
     pub(crate) local_changes: Mutex<()>,
     /// The last valid cluster.conf, and its pools.
-    clustered: Mutex<(String, Vec<PoolDefinition>)>,
+    clustered: Mutex<(String, Vec<PoolConfig>)>,
 }
 
 impl PoolManager {
     /// Creates a manager without running pools.
     pub fn new(host: Weak<dyn PoolHost>) -> Arc<PoolManager> {
-        Arc::new_cyclic(|this| PoolManager {
+        let router = Arc::<Router>::default();
+
+        Arc::new_cyclic(|this: &Weak<PoolManager>| PoolManager {
             this: this.clone(),
             host,
             workers: Mutex::default(),
-            router: Arc::default(),
+            nvme: Arc::new(NvmeService::new(this.clone(), Arc::clone(&router))),
+            router,
             listeners: Arc::default(),
             transfer_commands: TransferCommands::default(),
             local_changes: Mutex::default(),
@@ -92,7 +97,7 @@ impl PoolManager {
         }
 
         let worker =
-            pool_thread::start(self.host()?, config, Arc::clone(&self.listeners), Arc::clone(&self.router))?;
+            pool_thread::start(self.host()?, config, Arc::clone(&self.listeners), Arc::clone(&self.router), Arc::clone(&self.nvme))?;
         workers.insert(new.name, Arc::clone(&worker));
         Ok(worker)
     }
@@ -104,8 +109,15 @@ impl PoolManager {
         Ok(())
     }
 
+    /// Offers the pools to NVMe hosts from now on, whenever there are any.
+    pub fn start_nvme(&self) -> PoolResult {
+        self.nvme.start()
+    }
+
     /// Closes all pools.
     pub fn stop(&self, timeout: Duration) {
+        self.nvme.stop();
+
         let names: Vec<String> = lock(&self.workers).keys().cloned().collect();
         for name in &names {
             if let Err(error) = self.stop_worker(name, timeout / names.len() as u32) {
@@ -116,6 +128,10 @@ impl PoolManager {
 
     /// The pools in cluster.conf.
     pub fn clustered_pools(&self) -> Vec<PoolDefinition> {
+        self.clustered_configs().into_iter().map(|config| config.definition).collect()
+    }
+
+    fn clustered_configs(&self) -> Vec<PoolConfig> {
         let Some(text) = self.host.upgrade().and_then(|host| host.cluster_conf()) else { return Vec::new() };
         let mut cached = lock(&self.clustered);
 
@@ -125,7 +141,7 @@ impl PoolManager {
         {
             let pools = config::pool_resources(&parsed.rm)
                 .filter_map(|resource| config::config(&resource.parameters).ok());
-            let pools = pools.map(|config| config.definition).collect();
+            let pools = pools.collect();
             *cached = (text, pools);
         }
 
@@ -133,14 +149,7 @@ impl PoolManager {
     }
 
     pub(crate) fn definitions(&self) -> PoolResult<Vec<PoolDefinition>> {
-        let mut all = self.clustered_pools();
-        let mut local = Vec::from_iter(self.local_configs()?.into_iter().map(|config| config.definition));
-        // A released pool is listed only until cluster.conf has a pool of its name.
-        local.retain(|pool| pool.kind == PoolKind::Local || all.iter().all(|other| other.name != pool.name));
-
-        all.extend(local);
-        all.shared_sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(all)
+        Ok(self.configs()?.into_iter().map(|config| config.definition).collect())
     }
 
     /// The pools that this node serves or tries to open, with their recent state. Never waits for a disk.
@@ -292,6 +301,26 @@ impl PoolManager {
     }
 }
 
+impl PoolOwner for PoolManager {
+    fn pool_host(&self) -> PoolResult<Arc<dyn PoolHost>> {
+        self.host()
+    }
+
+    fn configs(&self) -> PoolResult<Vec<PoolConfig>> {
+        let mut all = self.clustered_configs();
+        let mut local = self.local_configs()?;
+
+        // A released pool is listed only until cluster.conf has a pool of its name.
+        local.retain(|PoolConfig { definition: pool, .. }| {
+            pool.kind == PoolKind::Local || all.iter().all(|other| other.definition.name != pool.name)
+        });
+
+        all.extend(local);
+        all.shared_sort_by(|a, b| a.definition.name.cmp(&b.definition.name));
+        Ok(all)
+    }
+}
+
 impl RouterHost for PoolManager {
     fn router(&self) -> &Router {
         &self.router
@@ -302,7 +331,7 @@ impl RouterHost for PoolManager {
     }
 
     fn destination(&self, address: &str) -> Option<Destination> {
-        self.resolve_probe(address).or_else(|| self.resolve(address))
+        self.nvme.resolve(address).or_else(|| self.resolve_probe(address)).or_else(|| self.resolve(address))
     }
 
     fn announcement(&self) -> PoolResult<Value> {

@@ -18,6 +18,7 @@ use crate::members::open_first;
 use crate::mirrors::Listeners;
 use crate::router::Router;
 use crate::served_pool::ServedPool;
+use crate::subsystems::NvmeService;
 use crate::worker::{Job, PoolWorker, TICK_INTERVAL, Work, WorkerState};
 
 /// The delay between steps of background work, in which the volumes have the disks to themselves.
@@ -28,6 +29,7 @@ struct PoolThread {
     worker: Arc<PoolWorker>,
     listeners: Arc<Listeners>,
     router: Arc<Router>,
+    nvme: Arc<NvmeService>,
 }
 
 pub(crate) fn start(
@@ -35,9 +37,10 @@ pub(crate) fn start(
     config: PoolConfig,
     listeners: Arc<Listeners>,
     router: Arc<Router>,
+    nvme: Arc<NvmeService>,
 ) -> PoolResult<Arc<PoolWorker>> {
     let (worker, jobs) = PoolWorker::new(config);
-    let thread = PoolThread { worker: Arc::clone(&worker), listeners, router };
+    let thread = PoolThread { worker: Arc::clone(&worker), listeners, router, nvme };
 
     task::detach("pool", move || thread.run(&host, &jobs))
         .map_err(|e| ErrorKind::Unavailable.error(format!("cannot start the pool's thread: {e}")))?;
@@ -88,6 +91,7 @@ impl PoolThread {
             &self.worker,
             &self.listeners,
             &self.router,
+            &self.nvme,
             (slot, (path, disk)),
             is_adopted,
         )?;

@@ -41,6 +41,8 @@ pub(crate) enum Destination {
     Worker(Arc<PoolWorker>),
     /// It needs no pool, and this is its reply.
     Reply(PoolResult<Value>),
+    /// It needs no pool, and this computes its reply without waiting.
+    Handler(Box<dyn FnOnce(Value) -> PoolResult<Value>>),
     /// It takes some seconds, and this returns its reply, or `None` to decline it.
     Task(Box<dyn FnOnce() -> Option<Value> + Send>),
 }
@@ -330,6 +332,7 @@ fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes
     let worker = match manager.destination(&pool) {
         Some(Destination::Worker(worker)) => worker,
         Some(Destination::Reply(reply)) => return send_reply(group, id, &reply).unwrap_or_else(warn),
+        Some(Destination::Handler(handle)) => return send_reply(group, id, &handle(request)).unwrap_or_else(warn),
         Some(Destination::Task(task)) => return reply_later(group, id, task).unwrap_or_else(warn),
         None => return send(group, id, Body::Decline).unwrap_or_else(warn),
     };

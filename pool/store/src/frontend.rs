@@ -90,7 +90,7 @@ pub trait Frontend {
     /// The target's name and portals.
     fn target(&self) -> PoolResult<(String, Vec<String>)>;
     /// Where NVMe hosts connect, if the pool has any.
-    fn nvme(&self) -> Option<NvmeView> {
-        None
+    fn nvme(&self) -> PoolResult<Option<NvmeView>> {
+        Ok(None)
     }
 }

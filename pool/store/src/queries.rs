@@ -39,7 +39,7 @@ impl Endpoints {
     fn of(frontend: &dyn Frontend) -> PoolResult<Endpoints> {
         let (target, portals) = frontend.target()?;
 
-        Ok(Endpoints { target, portals, nvme: frontend.nvme() })
+        Ok(Endpoints { target, portals, nvme: frontend.nvme()? })
     }
 }
 

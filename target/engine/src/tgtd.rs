@@ -380,6 +380,16 @@ impl TargetHandle {
         })
     }
 
+    /// Sets the NVMe subsystems. Returns the addresses that cannot be opened, which the next call tries again.
+    pub fn configure_nvme(&self, config: crate::NvmeConfig) -> Vec<(SocketAddr, io::Error)> {
+        self.plane.upgrade().map(|plane| lock(&plane).backend.configure_nvme(config)).unwrap_or_default()
+    }
+
+    /// The NVMe controllers that hosts are using, whether or not this node runs their targets.
+    pub fn nvme_controllers(&self) -> Vec<target_nvme::ControllerIdentity> {
+        self.plane.upgrade().map(|plane| lock(&plane).backend.nvme_controllers()).unwrap_or_default()
+    }
+
     /// The activity of a target's LUNs, by number. `None` if the daemon has stopped.
     pub fn lun_activity(&self, target: &str) -> Option<std::collections::BTreeMap<u64, crate::LunActivity>> {
         self.plane.upgrade().map(|plane| lock(&plane).backend.lun_activity(target))

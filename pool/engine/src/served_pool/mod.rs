@@ -30,6 +30,7 @@ use crate::import::OpenDisk;
 use crate::members::{Member, Members};
 use crate::mirrors::{Listeners, Mirrors};
 use crate::router::Router;
+use crate::subsystems::NvmeService;
 use crate::watch::PoolWatch;
 use crate::worker::{PoolWorker, TICK_INTERVAL};
 
@@ -78,13 +79,14 @@ impl ServedPool {
         worker: &Arc<PoolWorker>,
         listeners: &Arc<Listeners>,
         router: &Arc<Router>,
+        nvme: &Arc<NvmeService>,
         first: (usize, OpenDisk),
         is_adopted: bool,
     ) -> PoolResult<ServedPool> {
         let config = worker.config();
         let mut members = Members::open(host, worker, first)?;
         let mut target =
-            TargetFrontend::create(Arc::clone(host), Arc::clone(router), config.clone(), worker.keeper())?;
+            TargetFrontend::create(Arc::clone(host), Arc::clone(router), Arc::clone(nvme), config.clone(), worker.keeper())?;
 
         // Another host may see the same disk, and must be able to find out that it is in use.
         let is_local_disk =
@@ -264,7 +266,7 @@ impl ServedPool {
         let luns = Vec::from_iter(self.target.lun_activity()?);
 
         let volumes = self.target.volume_activity(&luns);
-        let hosts = self.watch.observe_hosts(self.pool.catalog(), &sessions, luns.iter().map(|(_, lun)| lun));
+        let hosts = self.watch.observe_hosts(self.pool.catalog(), &sessions, &self.target.nvme_paths(), luns.iter().map(|(_, lun)| lun));
         Ok(PoolActivity { node: node_name(), disk, peer, volumes, hosts })
     }
 
@@ -284,6 +286,7 @@ impl ServedPool {
             details.problems.push(format!("its background work fails: {error}"));
         }
         details.problems.extend(self.target.pinned_hosts_problem());
+        details.problems.extend(self.target.nvme_problems());
         details.problems.extend(self.replacement_problem());
         details
             .problems
@@ -387,7 +390,7 @@ impl ServedPool {
             }
             Command::Query(Query::Pool) => {
                 let mut details =
-                    PoolDetails { node: node_name(), portals: self.target.target()?.1, ..self.details() };
+                    PoolDetails { node: node_name(), portals: self.target.target()?.1, nvme: self.target.nvme()?, ..self.details() };
                 details.problems.extend(self.worker.stall(&health::verdict(), &details));
                 details.problems.extend(self.target.address_problems());
 

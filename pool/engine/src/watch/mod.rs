@@ -7,7 +7,7 @@ pub(crate) mod standby;
 mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,12 +20,16 @@ use target_config::backend::SessionView;
 use target_engine::LunActivity;
 
 use self::forecast::{Forecast, UsageHistory};
-use self::paths::{Connected, HostPaths, Path};
+use self::paths::{Connected, HostPaths, Path, Portals};
 use self::standby::StandbyWatch;
 use self::traffic::HostTraffic;
 use crate::config::PoolConfig;
 use crate::host::PoolHost;
 use crate::router::Router;
+use crate::subsystems::NodeReport;
+
+/// The other nodes that offer the pool to NVMe hosts.
+type Standbys = BTreeMap<String, NodeReport>;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const HISTORY_DIR: &str = "/var/lib/plinth/usage";
@@ -48,7 +52,7 @@ fn hosts_by_initiator(catalog: &Catalog) -> HashMap<&str, &str> {
     hosts.flat_map(|(name, host)| host.initiators.iter().map(|own| (own.as_str(), name.as_str()))).collect()
 }
 
-fn connected(catalog: &Catalog, sessions: &[SessionView]) -> Connected {
+fn connected(catalog: &Catalog, sessions: &[SessionView], standbys: &Standbys) -> Connected {
     let owners = hosts_by_initiator(catalog);
     let mut connected = Connected::new();
 
@@ -61,6 +65,13 @@ fn connected(catalog: &Catalog, sessions: &[SessionView]) -> Connected {
         });
 
         connected.entry(((*host).to_owned(), initiator)).or_default().extend(paths);
+    }
+
+    for (initiator, paths) in standbys.values().flat_map(|standby| &standby.paths) {
+        let Some(host) = owners.get(initiator.as_str()) else { continue };
+        let paths = paths.iter().map(|&(portal, source)| Path { portal, source });
+
+        connected.entry(((*host).to_owned(), initiator.clone())).or_default().extend(paths);
     }
 
     connected
@@ -141,9 +152,13 @@ impl PoolWatch {
         &mut self,
         catalog: &Catalog,
         sessions: &[SessionView],
+        (nvme_portals, standbys): &(Vec<SocketAddr>, Standbys),
         luns: impl Iterator<Item = &'a LunActivity>,
     ) -> BTreeMap<String, HostActivity> {
-        self.paths.update(reactor::clock::now(), connected(catalog, sessions), &self.portals);
+        let nvme_portals = Vec::from_iter(nvme_portals.iter().map(SocketAddr::ip).filter(|ip| !self.portals.contains(ip)));
+        let portals = Portals { iscsi: &self.portals, nvme: if self.portals.is_empty() { &[] } else { &nvme_portals } };
+
+        self.paths.update(reactor::clock::now(), connected(catalog, sessions, standbys), portals);
         self.traffic.update(catalog, luns);
 
         if let Some(standby) = &self.standby {

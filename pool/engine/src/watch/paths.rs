@@ -27,6 +27,14 @@ pub(crate) struct Path {
 /// The paths of each initiator that is logged in, by its host and its own name.
 pub(crate) type Connected = BTreeMap<(String, String), BTreeSet<Path>>;
 
+/// A pool's own addresses. A single host's do not count, because most are not meant for storage.
+#[derive(Clone, Copy)]
+pub(super) struct Portals<'a> {
+    pub iscsi: &'a [IpAddr],
+    /// Those of all running nodes.
+    pub nvme: &'a [IpAddr],
+}
+
 #[derive(Default)]
 struct InitiatorPaths {
     current: BTreeSet<Path>,
@@ -55,6 +63,20 @@ impl InitiatorPaths {
         }
     }
 
+    /// Unlike a floating address, a path that is missing now would also be missing after a failover.
+    fn nvme_finding(&self, host: &str, portals: &[IpAddr]) -> Option<String> {
+        let uses_family = |portal: &&IpAddr| self.current.iter().any(|path| path.portal.is_ipv4() == portal.is_ipv4());
+        let is_missing = |portal: &&IpAddr| self.current.iter().all(|path| path.portal != **portal);
+        let missing = list(portals.iter().filter(uses_family).filter(is_missing).map(IpAddr::to_string));
+
+        (!missing.is_empty()).then(|| {
+            format!(
+                "host {host} has no path to {missing}, so a failover could stop its I/O; run `plinth host connect` on it, and check the \
+                 result, as with `nvme list-subsys`"
+            )
+        })
+    }
+
     fn finding(&self, host: &str, portals: &[IpAddr]) -> Option<String> {
         if self.current.len() < self.expected.len() {
             let lost = self.expected.difference(&self.current);
@@ -81,14 +103,18 @@ impl InitiatorPaths {
 }
 
 impl HostPaths {
-    /// `portals` are the pool's own addresses. A node's addresses do not count, because most are not meant for storage.
-    pub fn update(&mut self, now: Mono, connected: Connected, portals: &[IpAddr]) {
+    pub fn update(&mut self, now: Mono, connected: Connected, portals: Portals<'_>) {
         self.0.retain(|key, _| connected.contains_key(key));
 
         for (key, paths) in connected {
             let initiator = self.0.entry(key.clone()).or_default();
             initiator.observe(now, paths);
-            initiator.timer.update(now, GRACE_PERIOD, initiator.finding(&key.0, portals));
+
+            let finding = match nvme::is_nqn(&key.1) {
+                true => initiator.nvme_finding(&key.0, portals.nvme),
+                false => initiator.finding(&key.0, portals.iscsi),
+            };
+            initiator.timer.update(now, GRACE_PERIOD, finding);
         }
     }
 
@@ -117,6 +143,10 @@ mod tests {
 
     /// Plays periods of some seconds with some paths, and returns each problem that appears, and those at the end.
     fn play(portals: &[&str], periods: &[(u64, &[(&str, &str)])]) -> [Vec<String>; 2] {
+        play_as("iqn.a", portals, periods)
+    }
+
+    fn play_as(initiator: &str, portals: &[&str], periods: &[(u64, &[(&str, &str)])]) -> [Vec<String>; 2] {
         let portals = Vec::from_iter(portals.iter().map(|portal| portal.parse().unwrap()));
         let path = |(source, portal): &(&str, &str)| Path {
             source: source.parse().unwrap(),
@@ -128,9 +158,9 @@ mod tests {
 
         for (seconds, paths) in periods {
             for _ in 0..seconds / 10 {
-                let entry = (("db".to_owned(), "iqn".to_owned()), paths.iter().map(path).collect());
+                let entry = (("db".to_owned(), initiator.to_owned()), paths.iter().map(path).collect());
                 now = now + Duration::from_secs(10);
-                hosts.update(now, Connected::from_iter((!paths.is_empty()).then_some(entry)), &portals);
+                hosts.update(now, Connected::from_iter((!paths.is_empty()).then_some(entry)), Portals { iscsi: &portals, nvme: &portals });
                 seen.extend(hosts.problems().into_iter().cloned());
             }
         }
@@ -158,6 +188,14 @@ mod tests {
 
         assert!(play(&[A.1, "fd00::5"], &[(600, &[A])])[0].is_empty());
         assert!(play(&[A.1, B.1], &[(600, &[(A.1, A.1)])])[0].is_empty());
+    }
+
+    #[test]
+    fn nvme_host_needs_a_path_to_each_node() {
+        let [seen, left] = play_as("nqn.a", &[A.1, B.1, "fd00::5"], &[(600, &[A]), (60, &[A, B])]);
+
+        assert!(seen.len() == 1 && seen[0].contains("no path to 10.0.2.5, so a failover"), "{seen:?}");
+        assert!(left.is_empty(), "{left:?}");
     }
 
     #[test]

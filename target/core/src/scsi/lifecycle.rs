@@ -43,7 +43,24 @@ impl LogicalUnit {
         let mut attentions = UnitAttentionQueue::default();
         attentions.raise(Asc::RESET_OCCURRED);
 
+        self.attach_with(nexus, attentions)
+    }
+
+    /// Attaches one of several NVMe queues that share a nexus. The nexus lasts until each of them has [detached](Self::detach), and
+    /// gets no unit attentions, because NVMe reports changes in other ways.
+    pub fn attach_queue(self: &Arc<Self>, nexus: &Nexus) -> ItNexusLun {
+        self.attach_with(nexus, UnitAttentionQueue::muted())
+    }
+
+    fn attach_with(self: &Arc<Self>, nexus: &Nexus, attentions: UnitAttentionQueue) -> ItNexusLun {
         let mut state = self.lock();
+        if let Some(entry) = state.nexuses.get_mut(&nexus.id).filter(|_| attentions.is_muted())
+            && let Some(attached) = entry.attached.upgrade().and_then(|shared| shared.downcast().ok())
+        {
+            entry.further_queues += 1;
+            return ItNexusLun { attached };
+        }
+
         let predecessor = state.predecessor_of(nexus);
         let delivered = match predecessor {
             Some((_, replaced)) => replaced.reported_failures.delivered_failures(),
@@ -54,9 +71,13 @@ impl LogicalUnit {
         let delivered = state.flush_errors_by_port.record_connect(&nexus.initiator, delivered);
         let reported = Arc::new(ReportedFlushErrors::new(delivered));
 
+        let attached =
+            Arc::new(AttachedNexus::new(Arc::clone(self), nexus.clone(), Arc::clone(&reported), predecessor));
         let entry = NexusEntry {
+            attached: Arc::<AttachedNexus>::downgrade(&attached),
+            further_queues: 0,
             port: Arc::clone(&nexus.initiator),
-            reported_failures: Arc::clone(&reported),
+            reported_failures: reported,
             attentions,
             prevents_removal: false,
             is_write_protected: false,
@@ -71,8 +92,7 @@ impl LogicalUnit {
         self.advance_epoch();
         self.submit_to_cluster(crate::scsi::logical_unit::cluster::ClusterRequest::Refresh);
 
-        let attached = AttachedNexus::new(Arc::clone(self), nexus.clone(), reported, predecessor);
-        ItNexusLun { attached: Arc::new(attached) }
+        ItNexusLun { attached }
     }
 
     /// Sets or clears write protection for one nexus.
@@ -95,6 +115,11 @@ impl LogicalUnit {
     /// Handles the loss of a nexus (SAM-5 6.3.4), releasing its non-persistent state.
     pub fn detach(&self, nexus: NexusId) {
         let mut state = self.lock();
+        if let Some(entry) = state.nexuses.get_mut(&nexus).filter(|entry| entry.further_queues > 0) {
+            entry.further_queues -= 1;
+            return;
+        }
+
         if let Some(entry) = state.nexuses.remove(&nexus).filter(|entry| entry.replaced_at.is_none()) {
             state
                 .flush_errors_by_port
@@ -103,8 +128,10 @@ impl LogicalUnit {
 
         let reservations = Arc::clone(&state.reservations);
         state.copies.detach(nexus);
-        drop(state);
+
+        // Under the lock, because another queue may attach the same nexus again immediately.
         reservations.lock().detach(nexus);
+        drop(state);
         reservations.advance_epoch();
         self.submit_to_cluster(crate::scsi::logical_unit::cluster::ClusterRequest::Refresh);
     }

@@ -7,35 +7,51 @@ use crate::scsi::sense::Asc;
 
 /// The conditions that wait to be reported, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct UnitAttentionQueue(SmallVec<[Asc; 4]>);
+pub(crate) struct UnitAttentionQueue {
+    pending: SmallVec<[Asc; 4]>,
+    is_muted: bool,
+}
 
 impl UnitAttentionQueue {
+    /// A queue that drops all conditions.
+    pub(crate) fn muted() -> Self {
+        UnitAttentionQueue { is_muted: true, ..Self::default() }
+    }
+
+    pub(crate) fn is_muted(&self) -> bool {
+        self.is_muted
+    }
+
     /// Adds a condition. A reset replaces all earlier conditions, except resets of higher precedence (SAM-5 5.14). For example, a LUN
     /// reset must not replace a pending report of a power loss. If the queue is full, the oldest condition that is not a reset is
     /// dropped, because later conditions describe the current state.
     pub(crate) fn raise(&mut self, asc: Asc) {
+        if self.is_muted {
+            return;
+        }
+
         if let Some(rank) = precedence(asc) {
-            self.0.retain(|a| precedence(*a).is_some_and(|r| r < rank));
-            if !self.0.is_empty() {
+            self.pending.retain(|a| precedence(*a).is_some_and(|r| r < rank));
+            if !self.pending.is_empty() {
                 return;
             }
         }
 
-        if self.0.contains(&asc) {
+        if self.pending.contains(&asc) {
             return;
         }
 
-        if self.0.len() >= UNIT_ATTENTIONS_MAX {
-            let oldest = self.0.iter().position(|&a| !is_reset(a)).unwrap_or(0);
-            self.0.remove(oldest);
+        if self.pending.len() >= UNIT_ATTENTIONS_MAX {
+            let oldest = self.pending.iter().position(|&a| !is_reset(a)).unwrap_or(0);
+            self.pending.remove(oldest);
         }
 
-        self.0.push(asc);
+        self.pending.push(asc);
     }
 
     /// Takes the oldest condition.
     pub(crate) fn take(&mut self) -> Option<Asc> {
-        if self.0.is_empty() { None } else { Some(self.0.remove(0)) }
+        if self.pending.is_empty() { None } else { Some(self.pending.remove(0)) }
     }
 
     /// Takes the oldest condition if it is a reset, which takes priority over everything else (SAM-5 5.3.3).
@@ -45,12 +61,12 @@ impl UnitAttentionQueue {
 
     /// Removes a condition that has been reported by other means.
     pub(crate) fn withdraw(&mut self, asc: Asc) {
-        self.0.retain(|a| *a != asc);
+        self.pending.retain(|a| *a != asc);
     }
 
     /// The oldest condition.
     pub(crate) fn first(&self) -> Option<Asc> {
-        self.0.first().copied()
+        self.pending.first().copied()
     }
 }
 

@@ -189,6 +189,11 @@ impl AdmissionStore {
         })
     }
 
+    /// Whether a fence names this host.
+    pub fn refuses_initiator(&self, name: &str) -> bool {
+        iscsi::name::IscsiName::parse(name).is_ok_and(|name| self.table().admits(None, &name).is_err())
+    }
+
     fn record_initiator(&self, login: &LoginInitiator) {
         let Some(NodeIncarnation { cluster, node, .. }) = &login.incarnation else { return };
         let key = (cluster.clone(), *node);

@@ -35,11 +35,25 @@ pub(crate) struct FenceProgress {
     pub busy_luns: Vec<String>,
 }
 
+/// What a listener's connections speak.
+#[derive(Clone, Copy)]
+pub(crate) enum Protocol {
+    /// iSCSI, with this portal group tag.
+    Iscsi(u16),
+    Nvme,
+}
+
 pub(crate) enum WorkerMessage {
     /// A message for the worker's executor.
     Executor(ExecutorMessage),
     /// A new connection.
     Connection { socket: OwnedFd, peer: PeerInfo },
+    /// A new NVMe connection.
+    Queue { socket: OwnedFd, addresses: target_nvme::Addresses },
+    /// An NVMe controller was reset: end its I/O queues.
+    EndStaleQueues,
+    /// The NVMe subsystems have changed.
+    RefreshNvme { reply: ReplySender<()> },
     /// A connection whose session runs on this worker.
     Adopt { socket: Arc<OwnedFd>, peer: PeerInfo, transfer: ConnectionHandover },
     /// A session that moves here from another worker.
@@ -53,7 +67,7 @@ pub(crate) enum WorkerMessage {
     /// The discovery accounts were changed in the snapshot: end the sessions that relied on the old ones.
     RefreshDiscovery { reply: ReplySender<()> },
     /// Start accepting connections on a socket.
-    Listen { socket: OwnedFd, address: SocketAddr, tag: u16, reply: ReplySender<()> },
+    Listen { socket: OwnedFd, address: SocketAddr, protocol: Protocol, reply: ReplySender<()> },
     /// Stop listening on an address.
     Unlisten { address: SocketAddr, reply: ReplySender<()> },
     /// List a target's sessions.

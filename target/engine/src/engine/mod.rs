@@ -16,7 +16,7 @@
 //!   a reservation.
 //!
 //! The threads share [`shared::EngineShared`]: the snapshot that decides logins, the LUN table and the session table. A
-//! [`worker`] speaks iSCSI, and its [`executor`] runs the tasks without knowing the transport.
+//! [`worker`] speaks iSCSI and NVMe/TCP, and its [`executor`] runs the tasks without knowing the transport.
 
 mod admission;
 mod admission_store;
@@ -34,6 +34,8 @@ pub(crate) mod lun_disks;
 mod mailboxes;
 mod message;
 mod name_conflicts;
+mod nvme;
+mod nvme_directory;
 mod sector_emulation;
 mod service_targets;
 mod shared;
@@ -56,6 +58,7 @@ pub(crate) use closing::PendingCloses;
 pub use device_holders::{DeviceHolders, HolderState};
 pub use keepers::{Keeper, Keepers, KeepingPool, KeptCallback, KeptState};
 pub use login_gates::{LoginGate, LoginGates};
+pub use self::nvme::{NvmeConfig, Subsystem};
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 pub use service_targets::{ServiceCluster, ServiceTargets};
 use shared::EngineShared;

@@ -14,6 +14,7 @@ use super::EngineConfig;
 use super::admission_store::AdmissionStore;
 use super::mailboxes::Mailboxes;
 use super::message::WorkerMessage;
+use super::nvme::NvmeShared;
 use super::state_writer::StateWriter;
 use super::units::{BackingFile, UnitTable};
 
@@ -32,19 +33,26 @@ impl SessionTable {
         if let Some(location) = self.locations.get(key) {
             return RegisterOutcome::OnThread(location.thread);
         }
-        if self.locations.len() >= base::limits::SESSIONS_MAX {
-            return RegisterOutcome::Full;
-        }
+        let Some(tsih) = self.allocate_id() else { return RegisterOutcome::Full };
 
-        loop {
+        self.locations.insert(key.clone(), SessionLocation { thread, tsih });
+        RegisterOutcome::Registered { tsih }
+    }
+
+    /// A number that no other iSCSI session or NVMe controller has, unless there are too many of them.
+    pub fn allocate_id(&mut self) -> Option<u16> {
+        while self.used.len() < base::limits::SESSIONS_MAX {
             self.last = self.last.wrapping_add(1);
             if self.last != 0 && self.used.insert(self.last) {
-                break;
+                return Some(self.last);
             }
         }
 
-        self.locations.insert(key.clone(), SessionLocation { thread, tsih: self.last });
-        RegisterOutcome::Registered { tsih: self.last }
+        None
+    }
+
+    pub fn release_id(&mut self, id: u16) {
+        self.used.remove(&id);
     }
 
     pub fn find(&self, key: &SessionKey) -> Option<SessionLocation> {
@@ -70,7 +78,7 @@ impl SessionTable {
     pub fn unregister(&mut self, key: &SessionKey, tsih: u16) {
         if self.locations.get(key).is_some_and(|p| p.tsih == tsih) {
             self.locations.remove(key);
-            self.used.remove(&tsih);
+            self.release_id(tsih);
         }
     }
 }
@@ -82,6 +90,7 @@ pub(crate) struct EngineShared {
     snapshot: RwLock<Arc<Snapshot>>,
     pub units: Arc<UnitTable>,
     sessions: Mutex<SessionTable>,
+    pub nvme: NvmeShared,
     pub name_conflicts: Mutex<super::name_conflicts::NameConflicts>,
     /// The number of connections per worker, for placing the next connection.
     pub load: Vec<AtomicUsize>,
@@ -102,6 +111,7 @@ impl EngineShared {
             snapshot: RwLock::default(),
             units,
             sessions: Mutex::default(),
+            nvme: NvmeShared::default(),
             name_conflicts: Mutex::default(),
             load: (0..threads).map(|_| AtomicUsize::new(0)).collect(),
             admission,

@@ -11,7 +11,7 @@ pub(crate) mod shared_disk;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 
 use block::{Features, Geometry};
 use shared_disk::SharedDiskState;
@@ -87,6 +87,10 @@ impl NexusCount {
 /// A LUN's state for one nexus.
 #[derive(Debug)]
 pub(crate) struct NexusEntry {
+    /// The `AttachedNexus` that its queues share. That type builds on this module, which therefore cannot name it.
+    pub(crate) attached: Weak<dyn std::any::Any + Send + Sync>,
+    /// The number of those queues, without the first.
+    pub(crate) further_queues: u32,
     pub(crate) port: Arc<InitiatorPort>,
     /// The flush failures that were reported to the nexus.
     pub(crate) reported_failures: Arc<ReportedFlushErrors>,

@@ -1,5 +1,6 @@
 //! The engine's implementation of the control plane's backend.
 
+mod nvme;
 mod publish;
 mod services;
 
@@ -29,7 +30,7 @@ use super::counters::EndedSessionTotals;
 use super::executor::ExecutorMessage;
 use super::lun_disks;
 use super::mailboxes::send_blocking;
-use super::message::WorkerMessage;
+use super::message::{Protocol, WorkerMessage};
 use super::sector_emulation::{SectorEmulation, device_number};
 use super::shared::EngineShared;
 use super::throttle::Throttle;
@@ -49,6 +50,7 @@ pub struct EngineBackend {
     listening: Vec<SocketAddr>,
     /// The addresses that the daemon listens on only for cluster services.
     service_only_portals: Vec<SocketAddr>,
+    nvme_listeners: Vec<SocketAddr>,
     /// The addresses of the most recently opened portal that could not be bound, because another program is using them.
     busy_portals: Vec<SocketAddr>,
     /// The volumes that a pool is adding, by path. They are not in the registry, so that nothing else on this node can open them.
@@ -70,6 +72,7 @@ impl EngineBackend {
             shared,
             listening: Vec::new(),
             service_only_portals: Vec::new(),
+            nvme_listeners: Vec::new(),
             busy_portals: Vec::new(),
             pool_devices: HashMap::new(),
             sector_emulation: SectorEmulation::default(),
@@ -640,7 +643,12 @@ impl Backend for EngineBackend {
     }
 
     fn session_counts(&self) -> BTreeMap<String, usize> {
-        self.shared.sessions().counts()
+        let mut counts = self.shared.sessions().counts();
+        for target in self.shared.nvme.targets_of_controllers() {
+            *counts.entry(target).or_default() += 1;
+        }
+
+        counts
     }
 
     fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> Result<(), MgmtError> {
@@ -677,7 +685,7 @@ impl Backend for EngineBackend {
         for address in wanted {
             match self.listen(address).and_then(|socket| Ok((net::local(&socket)?, socket))) {
                 Ok((at, socket)) => {
-                    self.listen_on_first_worker(socket, at, tag);
+                    self.listen_on_first_worker(socket, at, Protocol::Iscsi(tag));
                     opened.push(at);
                 }
                 Err(e) => {
@@ -745,10 +753,10 @@ impl EngineBackend {
 
     /// Passes a listening socket to the first worker, which accepts all connections and assigns each to the worker with the
     /// fewest connections.
-    fn listen_on_first_worker(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
+    fn listen_on_first_worker(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, protocol: Protocol) {
         let Some(mailbox) = self.shared.mailboxes.all().first() else { return };
         let (reply, done) = reply_channel(1);
-        send_blocking(mailbox, WorkerMessage::Listen { socket, address, tag, reply });
+        send_blocking(mailbox, WorkerMessage::Listen { socket, address, protocol, reply });
 
         if done.recv_timeout(WORKER_REPLY_TIMEOUT).is_err() {
             tracing::error!(%address, "the reactor did not start listening");

@@ -9,7 +9,7 @@ use target_config::error::MgmtError;
 use target_config::service_targets::covers;
 
 use super::EngineBackend;
-use crate::engine::message::WorkerMessage;
+use crate::engine::message::{Protocol, WorkerMessage};
 
 const BACKLOG: i32 = 1024;
 /// The portal group tag of a service's portal, as the node's own targets see it. The service has its own tag for the portal.
@@ -54,7 +54,7 @@ impl EngineBackend {
                 MgmtError::invalid(format!("cannot listen on portal {address}: {e}; {advice}"))
             })?;
 
-            self.listen_on_first_worker(socket, address, PORTAL_GROUP);
+            self.listen_on_first_worker(socket, address, Protocol::Iscsi(PORTAL_GROUP));
             self.service_only_portals.push(address);
         }
 
@@ -63,7 +63,7 @@ impl EngineBackend {
 }
 
 /// Listens on an address that may not be assigned yet.
-fn listen_freebind(address: SocketAddr) -> io::Result<OwnedFd> {
+pub(super) fn listen_freebind(address: SocketAddr) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;

@@ -15,6 +15,7 @@ use crate::engine::units::BackedUnit;
 
 /// The owner of a session. Tasks that outlive the session keep a reference to it.
 pub(crate) struct SessionOwner {
+    /// The name under which access lists, fences and statistics know it.
     pub initiator: Arc<scsi::InitiatorPort>,
     pub incarnation: Option<NodeIncarnation>,
     pub liveness: Liveness,
@@ -53,6 +54,8 @@ pub(crate) struct Session {
     pub is_service: bool,
     /// Whether a new session has started while this one is ending. See [`super::replaced_sessions`].
     pub is_replaced: bool,
+    /// Whether it is an NVMe queue, which shares its nexus and its `sid` with the other queues of its controller.
+    pub is_queue: bool,
     pub owner: Rc<SessionOwner>,
     /// The session's LUNs, sorted by number.
     pub luns: Vec<Rc<SessionLun>>,
@@ -70,7 +73,15 @@ impl Session {
         let initiator = Arc::clone(&nexus.initiator);
         let owner = Rc::new(SessionOwner { initiator, incarnation, liveness: Liveness::default() });
 
-        Session { tid, nexus, sid, is_service, is_replaced: false, owner, luns: Vec::new() }
+        Session { tid, nexus, sid, is_service, is_replaced: false, is_queue: false, owner, luns: Vec::new() }
+    }
+
+    /// Creates the session of an NVMe queue. Its nexus names a host ID, and `host` is the NQN.
+    pub fn of_queue(target: &TargetSnapshot, sid: u16, nexus: Nexus, host: &str) -> Self {
+        let initiator = Arc::new(scsi::InitiatorPort { name: host.to_owned(), isid: nexus.initiator.isid });
+        let owner = Rc::new(SessionOwner { initiator, incarnation: None, liveness: Liveness::default() });
+
+        Session { is_queue: true, owner, ..Session::new(target.tid, sid, nexus, None, target.service.is_some()) }
     }
 
     /// Detaches an ended session from its LUNs.
@@ -105,7 +116,7 @@ impl Session {
         let mut counters = session_lun.counters.borrow_mut();
         let errors = counters.as_ref().map_or(0, |c| c.errors);
         let (read, write) = counters.as_mut().map(|c| c.view(now)).unwrap_or_default();
-        let initiator = self.nexus.initiator.name.clone();
+        let initiator = self.owner.initiator.name.clone();
 
         NexusStats { sid: u64::from(self.sid), initiator, read, write, errors }
     }

@@ -30,7 +30,9 @@ impl<T: Transport> Executor<T> {
         mut state: Session,
         target: Option<&TargetSnapshot>,
     ) {
-        self.mark_replaced_sessions(&state.nexus);
+        if !state.is_queue {
+            self.mark_replaced_sessions(&state.nexus);
+        }
 
         match target {
             Some(target) => _ = self.update_session_luns(&mut state, target),
@@ -75,7 +77,7 @@ impl<T: Transport> Executor<T> {
 
     /// Returns whether the session has gained or lost a LUN.
     fn update_session_luns(&mut self, state: &mut Session, target: &TargetSnapshot) -> bool {
-        let units = target.visible_luns(&state.nexus.initiator.name);
+        let units = target.visible_luns(&state.owner.initiator.name);
         let (retained, removed): (Vec<_>, Vec<_>) = std::mem::take(&mut state.luns)
             .into_iter()
             .partition(|p| units.get(&p.lun).is_some_and(|(handle, _)| *handle == p.unit.handle));
@@ -99,7 +101,8 @@ impl<T: Transport> Executor<T> {
             }
 
             let Some(unit) = self.units.get(handle) else { continue };
-            let itl = RefCell::new(unit.lu.attach(&state.nexus));
+            let itl = if state.is_queue { unit.lu.attach_queue(&state.nexus) } else { unit.lu.attach(&state.nexus) };
+            let itl = RefCell::new(itl);
             let owner = Rc::clone(&state.owner);
             state.luns.push(Rc::new(SessionLun { lun, unit, owner, itl, counters: RefCell::default() }));
         }

@@ -365,7 +365,7 @@ impl<T: Transport> Executor<T> {
     fn report_slow(&mut self, key: usize, latency: Duration) {
         let Some(running) = required(self.tasks.get(key), TASK_EXISTS) else { return };
         let unit = format!("{} lun {}", running.session_lun.unit.target, running.session_lun.lun);
-        let initiator = self.sessions.get(&running.session).map_or("?", |s| &s.nexus.initiator.name);
+        let initiator = self.sessions.get(&running.session).map_or("?", |s| &s.owner.initiator.name);
 
         self.slow_log.log(self.now, initiator, &unit, &running.cdb, latency);
     }

@@ -37,7 +37,7 @@ pub(crate) trait Transport {
     fn abort_commands(&mut self, session: Self::SessionId, lun: u64, part: u64);
     /// Ends a session, and notifies its initiator.
     fn close_session(&mut self, session: Self::SessionId);
-    /// Ends a session without any message, as if this node had failed.
+    /// Ends a session so that its initiator repeats the commands, possibly on another node.
     fn reset_session(&mut self, session: Self::SessionId);
     /// Ends sessions that hold buffers without making progress, to free about `bytes`.
     fn reclaim_buffers(&mut self, bytes: usize);

@@ -103,7 +103,7 @@ impl Worker {
         }
 
         let mut active = Vec::new();
-        for (id, _) in self.executor.sessions() {
+        for id in self.executor.sessions().filter_map(|(id, _)| id.iscsi()) {
             let total_work = self.transport.machine.session(id).map_or(0, |info| work_total(&info.stats));
             let since = self.load.record_work_total(id, total_work);
             active.extend(Some((id, since)).filter(|_| since > 0));

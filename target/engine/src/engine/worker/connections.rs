@@ -12,7 +12,7 @@ use target_core::session::{ConnId, ConnectionHandover, PeerInfo, RxBatch, TxBatc
 
 use super::Worker;
 use super::transport::{ConnectionSocket, with_machine};
-use crate::engine::message::WorkerMessage;
+use crate::engine::message::{Protocol, WorkerMessage};
 
 /// Maximum number of segments in one send.
 const SEGMENTS_MAX: usize = 512;
@@ -23,8 +23,10 @@ const SEND_BYTES_MAX: usize = 1 << 20;
 const ACCEPT_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(50);
 
 /// The number of bits in an operation's token that hold the connection's slot index.
-const SLOT_BITS: u32 = 24;
-const _: () = assert!(base::limits::CONNECTIONS_MAX < 1 << SLOT_BITS);
+pub(super) const SLOT_BITS: u32 = 24;
+/// The highest of those bits is set for an NVMe connection.
+pub(super) const NVME_TOKEN_BIT: u64 = 1 << (SLOT_BITS - 1);
+const _: () = assert!((base::limits::CONNECTIONS_MAX as u64) < NVME_TOKEN_BIT);
 
 /// Decodes the connection ID from an operation's token.
 pub(super) fn conn_of(token: u64) -> ConnId {
@@ -34,7 +36,7 @@ pub(super) fn conn_of(token: u64) -> ConnId {
 /// A listening socket of this worker.
 pub(super) struct Listener {
     address: SocketAddr,
-    tag: u16,
+    protocol: Protocol,
     handle: Rc<Handle>,
     open: bool,
 }
@@ -44,17 +46,17 @@ impl Worker {
         ReactorContext::token(self.token_range, value)
     }
 
-    fn conn_token(&self, id: ConnId) -> u64 {
+    pub(super) fn conn_token(&self, id: ConnId) -> u64 {
         self.token(id.0 >> 32 << SLOT_BITS | id.index() as u64)
     }
 
-    pub fn listen(&mut self, socket: OwnedFd, address: SocketAddr, tag: u16) {
+    pub fn listen(&mut self, socket: OwnedFd, address: SocketAddr, protocol: Protocol) {
         let handle = Handle::new(&self.ring, socket);
         let free = self.listeners.iter().position(|l| !l.open);
         let index = free.unwrap_or(self.listeners.len());
         self.ring.accept(&handle, self.token(index as u64));
 
-        let listener = Listener { address, tag, handle, open: true };
+        let listener = Listener { address, protocol, handle, open: true };
         if index == self.listeners.len() {
             self.listeners.push(listener);
         } else {
@@ -86,10 +88,10 @@ impl Worker {
     pub fn accepted(&mut self, index: usize, result: io::Result<OwnedFd>) {
         let Some(listener) = self.listeners.get(index).filter(|l| l.open) else { return };
         let handle = Rc::clone(&listener.handle);
-        let tag = listener.tag;
+        let protocol = listener.protocol;
 
         match result {
-            Ok(socket) => self.assign_connection(socket, tag),
+            Ok(socket) => self.assign_connection(socket, protocol),
             Err(e) => {
                 tracing::warn!(portal = %listener.address, error = %e, "cannot accept a connection");
                 // Out of descriptors or memory: retrying immediately would only spin the CPU.
@@ -112,21 +114,23 @@ impl Worker {
     }
 
     /// Gives a new connection to the worker that has the fewest connections.
-    fn assign_connection(&mut self, socket: OwnedFd, tag: u16) {
+    fn assign_connection(&mut self, socket: OwnedFd, protocol: Protocol) {
         let addresses = net::tune(&socket).and_then(|()| Ok((net::peer(&socket)?, net::local(&socket)?)));
 
         // The peer has already disconnected, so nothing is lost.
         let Ok((peer, local)) = addresses else { return };
-        let peer = PeerInfo { peer, local, portal_group: tag };
         if !self.shared.snapshot().online {
             return;
         }
 
-        let to = self.shared.least_loaded();
-        if to == self.index {
-            self.accept_connection(socket, peer);
-        } else {
-            self.shared.mailboxes.send(to, WorkerMessage::Connection { socket, peer });
+        let message = match protocol {
+            Protocol::Iscsi(portal_group) => WorkerMessage::Connection { socket, peer: PeerInfo { peer, local, portal_group } },
+            Protocol::Nvme => WorkerMessage::Queue { socket, addresses: target_nvme::Addresses { peer, local } },
+        };
+
+        match self.shared.least_loaded() {
+            to if to == self.index => self.handle_message(message),
+            to => self.shared.mailboxes.send(to, message),
         }
     }
 

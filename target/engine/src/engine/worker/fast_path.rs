@@ -5,19 +5,19 @@ use block::FastRead;
 use target_core::session::{ConnId, FastPathUnits, SessionId};
 
 use super::Worker;
-use super::transport::{IscsiTransport, with_machine};
+use super::transport::{AnySession, Transports, with_machine};
 use crate::engine::executor::FastPath;
 
 /// The number of reply bytes to gather for one send. The initiator processes them while the target reads the next ones.
-const BURST_BYTES: usize = 60 * 1024;
+pub(super) const BURST_BYTES: usize = 60 * 1024;
 /// Replaces [`BURST_BYTES`] if the thread has other work, because reducing the number of sends then matters more.
-const BUSY_BURST_BYTES: usize = 250 * 1024;
+pub(super) const BUSY_BURST_BYTES: usize = 250 * 1024;
 /// Maximum bytes of replies waiting for a full socket. Further commands become tasks.
-const BACKLOG_BYTES_MAX: usize = 4 << 20;
+pub(super) const BACKLOG_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of sends per receive, before other connections are served.
-const BURSTS_MAX: u32 = 16;
+pub(super) const BURSTS_MAX: u32 = 16;
 
-impl FastPathUnits for FastPath<'_, IscsiTransport> {
+impl FastPathUnits for FastPath<'_, Transports> {
     fn read(
         &mut self,
         session: SessionId,
@@ -26,15 +26,21 @@ impl FastPathUnits for FastPath<'_, IscsiTransport> {
         len: u32,
         lend: bool,
     ) -> Option<FastRead> {
-        self.try_read(session, lun, cdb, len, lend)
+        self.try_read(AnySession::Iscsi(session), lun, cdb, len, lend)
     }
 
     fn write(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], data: &[u8]) -> bool {
-        self.try_write(session, lun, cdb, data)
+        self.try_write(AnySession::Iscsi(session), lun, cdb, data)
     }
 }
 
 impl Worker {
+    /// Whether the connection with this token has also had the previous input, and no other event is waiting.
+    #[inline]
+    pub fn is_only_busy_connection(&mut self, token: u64) -> bool {
+        std::mem::replace(&mut self.last_received, token) == token && !self.ring.has_events()
+    }
+
     /// Runs a connection's received data through the fast path. Returns false if some is left for
     /// [`target_core::session::SessionMachine::pump`].
     pub fn run_fast_path(&mut self, id: ConnId) -> bool {
@@ -42,8 +48,7 @@ impl Worker {
             return false;
         }
 
-        let has_no_other_work =
-            std::mem::replace(&mut self.last_received, id) == id && !self.ring.has_events();
+        let has_no_other_work = self.is_only_busy_connection(self.conn_token(id));
 
         for _ in 0..BURSTS_MAX {
             let (is_full, has_replies) =

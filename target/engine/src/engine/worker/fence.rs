@@ -4,6 +4,7 @@ use target_config::admission::FenceParams;
 use target_core::session::{CloseMode, SessionId};
 
 use super::Worker;
+use super::nvme_transport::with_queues;
 use super::transport::with_machine;
 use crate::engine::message::FenceProgress;
 
@@ -30,10 +31,11 @@ impl Worker {
             with_machine!(self.transport, close_session, id, CloseMode::Drop);
         }
 
+        progress.sessions += self.detach_hosts(|host| fence.concerns(None, host));
         progress.busy_luns = self.executor.end_tasks_of(&mut self.transport, |owner| {
             fence.concerns(owner.incarnation.as_ref(), &owner.initiator.name)
         });
-        progress.is_drained = fenced_sessions.is_empty() && progress.busy_luns.is_empty();
+        progress.is_drained = progress.sessions == 0 && progress.busy_luns.is_empty();
         progress
     }
 
@@ -44,6 +46,8 @@ impl Worker {
             with_machine!(self.transport, close_session, id, CloseMode::Drop);
         }
 
+        with_queues!(self.transport, close_all);
+        self.run_nvme_actions();
         self.shutdown_sockets();
         let busy_luns = self.executor.end_tasks_of(&mut self.transport, |_| true);
 

@@ -1,9 +1,11 @@
-//! The worker on one reactor thread: its iSCSI sessions, its task executor, and the loop that drives them.
+//! The worker on one reactor thread: its iSCSI sessions and NVMe queues, its task executor, and the loop that drives them.
 
 mod balance;
 mod connections;
 mod fast_path;
 mod fence;
+mod nvme;
+mod nvme_transport;
 mod session_migration;
 mod sessions;
 mod transport;
@@ -14,21 +16,27 @@ use std::time::Duration;
 
 use balance::LoadTracker;
 use base::Mono;
-use connections::{Listener, conn_of};
+use connections::{Listener, NVME_TOKEN_BIT, conn_of};
+use nvme::queue_of;
+use nvme_transport::{NvmeTransport, with_queues};
 use reactor::{Event, Handle, Handler, Mailbox, MailboxSender, ReactorContext, Ring, SystemEntropy, clock};
 use runtime::task::ReplySender;
 use session_migration::PendingMigration;
 use target_config::backend::Tid;
 use target_core::session::{ConnId, MachineConfig, SessionMachine, TargetAction};
-use transport::{IscsiTransport, with_machine};
+use target_nvme::QueueMachine;
+use transport::{AnyCommand, AnySession, Transports, with_machine};
 
 use super::directory::SharedDirectory;
 use super::executor::{Executor, ExecutorShared};
 use super::message::WorkerMessage;
+use super::nvme_directory::NvmeDirectory;
 use super::shared::EngineShared;
 
 /// How long a login waits for the commands of the session that it replaces. It is well below the login timeouts of initiators.
 const REINSTATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The I/O queues that an NVMe controller gets even on few workers, so that the host's cores need not share one.
+const IO_QUEUES_MIN: usize = 8;
 
 /// The target's state on one reactor thread.
 pub(super) struct Worker {
@@ -36,7 +44,7 @@ pub(super) struct Worker {
     token_range: u8,
     shared: Arc<EngineShared>,
     ring: Rc<Ring>,
-    transport: IscsiTransport,
+    transport: Transports,
     mailbox: Mailbox<WorkerMessage>,
     listeners: Vec<Listener>,
     /// Listeners that are paused after a failed accept, and until when.
@@ -45,8 +53,9 @@ pub(super) struct Worker {
     rearm: Vec<ConnId>,
     /// Connections with something to send.
     transmit: Vec<ConnId>,
-    last_received: ConnId,
-    executor: Executor<IscsiTransport>,
+    /// The token of the latest receive that has tried the fast path.
+    last_received: u64,
+    executor: Executor<Transports>,
     /// Dropped sessions, by TSIH. Their target may have new sessions by the time that they end.
     closing_targets: Vec<(Tid, Vec<u16>, ReplySender<()>)>,
     load: LoadTracker,
@@ -80,7 +89,21 @@ impl Worker {
             ..MachineConfig::default()
         });
 
-        let transport = IscsiTransport {
+        let nvme = NvmeTransport {
+            machine: QueueMachine::new(target_nvme::MachineConfig {
+                connections_max: per_worker(base::limits::CONNECTIONS_MAX),
+                unauthenticated_max: per_worker(base::limits::CONNECTIONS_UNAUTHENTICATED_MAX),
+                io_queues_max: shared.load.len().max(IO_QUEUES_MIN) as u16,
+            }),
+            directory: NvmeDirectory(Arc::clone(shared)),
+            entropy: SystemEntropy,
+            sockets: Vec::new(),
+            rearm: Vec::new(),
+            transmit: Vec::new(),
+        };
+
+        let transport = Transports {
+            nvme,
             machine,
             ring: Rc::clone(&ring),
             directory: SharedDirectory(Arc::clone(shared)),
@@ -108,7 +131,7 @@ impl Worker {
             paused_listeners: Vec::new(),
             rearm: Vec::new(),
             transmit: Vec::new(),
-            last_received: ConnId(0),
+            last_received: 0,
             closing_targets: Vec::new(),
             load: LoadTracker::default(),
             last_balance_check: Mono::ZERO,
@@ -136,7 +159,7 @@ impl Worker {
             self.handle_action(action);
         }
 
-        has_worked
+        self.run_nvme_actions() || has_worked
     }
 
     fn handle_action(&mut self, action: TargetAction) {
@@ -144,9 +167,10 @@ impl Worker {
             TargetAction::Transmit(conn) => self.transmit.push(conn),
             TargetAction::Resume(conn) => self.rearm.push(conn),
             TargetAction::Execute { task, session, lun, command } => {
-                self.executor.execute(&mut self.transport, task, session, lun, command);
+                let (id, session) = (AnyCommand::Iscsi(task), AnySession::Iscsi(session));
+                self.executor.execute(&mut self.transport, id, session, lun, command);
             }
-            TargetAction::AbortTask { task } => self.executor.abort_task(&mut self.transport, task),
+            TargetAction::AbortTask { task } => self.executor.abort_task(&mut self.transport, AnyCommand::Iscsi(task)),
             TargetAction::Manage { tmf, session, lun, function } => self.run_tmf(tmf, session, lun, function),
             TargetAction::TasksAborted { token } => self.executor.local_part_done(&mut self.transport, token),
             TargetAction::SessionUp { session } => self.session_up(session),
@@ -159,6 +183,12 @@ impl Worker {
     fn handle_message(&mut self, message: WorkerMessage) {
         match message {
             WorkerMessage::Connection { socket, peer } => self.accept_connection(socket, peer),
+            WorkerMessage::Queue { socket, addresses } => self.accept_queue(socket, addresses),
+            WorkerMessage::EndStaleQueues => with_queues!(self.transport, end_stale_queues),
+            WorkerMessage::RefreshNvme { reply } => {
+                with_queues!(self.transport, refresh);
+                reply.send(());
+            }
             WorkerMessage::Adopt { socket, peer, transfer } => self.adopt(socket, peer, transfer),
             WorkerMessage::Session(migrating) => self.migrate_in(*migrating),
             WorkerMessage::LoadRequest { from } => self.report_load(from),
@@ -166,14 +196,15 @@ impl Worker {
             WorkerMessage::Executor(message) => self.executor.handle_message(&mut self.transport, message),
             WorkerMessage::Refresh { targets, reply } => {
                 self.executor.refresh_sessions(&mut self.transport, &self.shared.snapshot(), &targets);
+                with_queues!(self.transport, refresh);
                 reply.send(());
             }
             WorkerMessage::RefreshDiscovery { reply } => {
                 with_machine!(self.transport, end_revoked_discovery_sessions);
                 reply.send(());
             }
-            WorkerMessage::Listen { socket, address, tag, reply } => {
-                self.listen(socket, address, tag);
+            WorkerMessage::Listen { socket, address, protocol, reply } => {
+                self.listen(socket, address, protocol);
                 reply.send(());
             }
             WorkerMessage::Unlisten { address, reply } => {
@@ -198,6 +229,12 @@ impl Handler for Worker {
         self.set_now(now);
         match event {
             Event::Accepted { token, result } => self.accepted(token as usize, result),
+            Event::Received { token, batch, result } if token & NVME_TOKEN_BIT != 0 => {
+                self.queue_received(queue_of(token), batch, result);
+            }
+            Event::Sent { token, batch, result } if token & NVME_TOKEN_BIT != 0 => {
+                self.queue_sent(queue_of(token), batch, result);
+            }
             Event::Received { token, batch, result } => self.received(conn_of(token), batch, result),
             Event::Sent { token, batch, result } => self.sent(conn_of(token), batch, result),
             // A target makes no outgoing connections.
@@ -224,17 +261,20 @@ impl Handler for Worker {
 
         if self.deadline() <= now {
             with_machine!(self.transport, tick);
+            with_queues!(self.transport, tick);
             self.executor.tick(&mut self.transport);
             self.resume_accepting();
             return true;
         }
 
-        self.arm_and_send()
+        self.arm_and_send() | self.arm_and_send_queues()
     }
 
     fn deadline(&self) -> Mono {
         let accept = self.paused_listeners.iter().map(|&(when, _)| when).min().unwrap_or(Mono::NEVER);
         let migration = self.pending_migration.as_ref().map_or(Mono::NEVER, |migration| migration.until);
-        self.transport.machine.next_deadline().min(self.executor.deadline()).min(accept).min(migration)
+        let transports = self.transport.machine.next_deadline().min(self.transport.nvme.machine.next_deadline());
+
+        transports.min(self.executor.deadline()).min(accept).min(migration)
     }
 }

@@ -19,7 +19,7 @@ use reactor::Handle;
 use target_core::session::{ConnId, MigrationReadiness, SessionId};
 
 use super::Worker;
-use super::transport::with_machine;
+use super::transport::{AnySession, with_machine};
 use crate::engine::executor::{SessionLun, required};
 use crate::engine::message::{MigratingSession, WorkerMessage};
 
@@ -50,7 +50,7 @@ impl Worker {
         };
 
         self.transport.machine.migratable_conn(id).is_some()
-            && self.executor.session(id).is_some_and(|s| !s.luns.iter().any(uses_local_device))
+            && self.executor.session(AnySession::Iscsi(id)).is_some_and(|s| !s.luns.iter().any(uses_local_device))
     }
 
     /// Moves a session to worker `to`, if an opportunity arises before `until`.
@@ -105,11 +105,11 @@ impl Worker {
         let _broadcasts_blocked =
             shared.mailboxes.try_block_broadcasts().filter(|_| self.mailbox.is_empty())?;
 
-        self.executor.session(id).filter(|state| state.is_movable())?;
+        self.executor.session(AnySession::Iscsi(id)).filter(|state| state.is_movable())?;
         self.transport.conn(conn)?;
 
         let handover = self.transport.machine.migrate_out(id)?;
-        let state = required(self.executor.take_session(id), "a moving session is in the executor")?;
+        let state = required(self.executor.take_session(AnySession::Iscsi(id)), "a moving session is in the executor")?;
         let conn = required(self.remove_conn(conn), "a moving session has its connection")?;
 
         let key = Arc::clone(&handover.info().key);
@@ -148,7 +148,7 @@ impl Worker {
         );
 
         let (session, conn) = with_machine!(self.transport, migrate_in, handover);
-        self.executor.adopt_session(session, state);
+        self.executor.adopt_session(AnySession::Iscsi(session), state);
         self.load.record_work_total(session, work_total);
         self.add_conn(conn, Handle::new(&self.ring, socket), peer);
     }

@@ -11,9 +11,9 @@ use target_core::scsi::{InitiatorPort, Nexus, ResetKind, TargetPort};
 use target_core::session::{CloseMode, SessionId, SessionInfo, TmfFunction, TmfId, TmfResponse};
 
 use super::Worker;
-use super::transport::with_machine;
+use super::transport::{AnySession, with_machine};
 use crate::engine::convert;
-use crate::engine::executor::{Session, SessionLun, Transport};
+use crate::engine::executor::{Session, SessionLun};
 
 /// Seconds to wait for the logout before the session is dropped.
 const LOGOUT_TIMEOUT_SECONDS: u16 = 30;
@@ -53,11 +53,11 @@ impl Worker {
 
         // During the login, a hold may have begun, or the target may have been deleted and another one may now have its ID.
         let target = state.target(&snapshot).filter(|target| !services.are_logins_held(&target.name));
-        self.executor.add_session(&mut self.transport, id, state, target.map(|target| &**target));
+        self.executor.add_session(&mut self.transport, AnySession::Iscsi(id), state, target.map(|target| &**target));
     }
 
     pub fn session_down(&mut self, id: SessionId, logged_out: bool) {
-        let Some(state) = self.executor.take_session(id) else { return };
+        let Some(state) = self.executor.take_session(AnySession::Iscsi(id)) else { return };
         self.load.take_work_total(id);
 
         if state.is_service {
@@ -76,7 +76,7 @@ impl Worker {
 
     /// Carries out a task management function (RFC 7143 11.5.1).
     pub fn run_tmf(&mut self, tmf: TmfId, session: SessionId, lun: u64, function: TmfFunction) {
-        let Some(state) = self.executor.session(session) else {
+        let Some(state) = self.executor.session(AnySession::Iscsi(session)) else {
             return with_machine!(self.transport, tmf_done, tmf, TmfResponse::Rejected);
         };
 
@@ -121,7 +121,9 @@ impl Worker {
     }
 
     pub fn session_views(&self, tid: Tid) -> Vec<SessionView> {
-        self.transport.machine.sessions().filter(|s| s.tid == tid).map(convert::session_view).collect()
+        let sessions = self.transport.machine.sessions().filter(|s| s.tid == tid).map(convert::session_view);
+
+        sessions.chain(self.controller_views(tid)).collect()
     }
 
     /// Drops a connection. Returns whether this worker had the session, and whether it had the connection.
@@ -142,12 +144,15 @@ impl Worker {
         for id in ids {
             // A single session is dropped only when its host has lost access. End it even if the host has stopped reading.
             let mode = if sid.is_some() { CloseMode::Drop } else { CloseMode::DropNow };
-            if self.executor.session(id).is_some_and(|state| state.is_service) {
-                self.transport.reset_session(id);
+            if self.executor.session(AnySession::Iscsi(id)).is_some_and(|state| state.is_service) {
+                self.transport.reset_connections(id);
             } else {
                 with_machine!(self.transport, close_session, id, mode);
             }
         }
+
+        self.drop_controllers(tid, sid);
+        self.run_nvme_actions();
 
         let in_machine = self.transport.machine.sessions().map(|s| (s.tid, s.tsih));
         let remaining = in_machine
@@ -158,7 +163,7 @@ impl Worker {
         self.finish_pending_target_closes();
     }
 
-    fn finish_pending_target_closes(&mut self) {
+    pub fn finish_pending_target_closes(&mut self) {
         let mut waiting = std::mem::take(&mut self.closing_targets);
         waiting.retain(|(tid, dropped, reply)| {
             let is_selected = |of: Tid, tsih: u16| of == *tid && dropped.contains(&tsih);

@@ -1,0 +1,109 @@
+//! What a pool's nodes know about each other. Each standby sends a report to the serving node, whose reply has the namespaces.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base::Entropy;
+use pool_catalog::{ErrorKind, PoolResult};
+use serde::{Deserialize, Serialize};
+
+use super::table::NamespaceTable;
+
+pub(super) const VERSION: u32 = 1;
+/// After this time without a report, a node counts as down.
+const REPORT_LIFETIME: Duration = Duration::from_secs(20);
+
+/// A node's part in a pool.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct NodeReport {
+    /// Where hosts should connect to it.
+    pub portals: Vec<SocketAddr>,
+    /// The NQN of each host that has done so, with the node's and the host's address on each path.
+    pub paths: BTreeMap<String, BTreeSet<(IpAddr, IpAddr)>>,
+    /// Why it does not listen on some of its addresses.
+    pub failures: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Request {
+    pub version: u32,
+    pub node: String,
+    pub report: NodeReport,
+    /// The stamp of the table that it has.
+    pub stamp: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Reply {
+    stamp: u64,
+    /// `None` if the standby has it.
+    table: Option<Arc<NamespaceTable>>,
+    /// The portals of each node.
+    portals: BTreeMap<String, Vec<SocketAddr>>,
+}
+
+/// What one node knows about a pool.
+#[derive(Default)]
+pub(super) struct PoolKnowledge {
+    pub is_served: bool,
+    /// The namespaces with a random stamp, as they were when this node last served the pool or heard of it.
+    pub table: Option<(u64, Arc<NamespaceTable>)>,
+    pub own: NodeReport,
+    /// The other nodes, each with the time of its report to this one. Only the portals are known of the rest.
+    pub others: BTreeMap<String, (NodeReport, Option<Instant>)>,
+}
+
+impl PoolKnowledge {
+    /// Returns whether the table has changed.
+    pub fn serve(&mut self, table: NamespaceTable) -> bool {
+        let has_changed = self.table.as_ref().is_none_or(|(_, old)| **old != table);
+        if has_changed {
+            self.table = Some((reactor::SystemEntropy.next_u64(), Arc::new(table)));
+        }
+
+        self.is_served = true;
+        has_changed
+    }
+
+    pub fn portals(&self) -> Vec<SocketAddr> {
+        let reports = self.others.values().map(|(report, _)| report).chain([&self.own]);
+
+        BTreeSet::from_iter(reports.flat_map(|report| &report.portals)).into_iter().copied().collect()
+    }
+
+    pub fn standbys(&self) -> BTreeMap<String, NodeReport> {
+        let running = self.others.iter().filter(|(_, (_, time))| time.is_some_and(|time| time.elapsed() < REPORT_LIFETIME));
+
+        running.map(|(node, (report, _))| (node.clone(), report.clone())).collect()
+    }
+
+    pub fn answer(&mut self, own_node: String, request: Request) -> PoolResult<Reply> {
+        if request.version != VERSION {
+            return Err(ErrorKind::Refused.error(format!("version {} of the NVMe report is unknown", request.version)));
+        }
+
+        let table = self.table.clone().filter(|_| self.is_served);
+        let (stamp, table) = table.ok_or_else(|| ErrorKind::Unavailable.error("the pool has moved"))?;
+        self.others.insert(request.node, (request.report, Some(Instant::now())));
+
+        let others = self.others.iter().map(|(node, (report, _))| (node.clone(), report.portals.clone()));
+        let portals = others.chain([(own_node, self.own.portals.clone())]).collect();
+        Ok(Reply { stamp, table: (request.stamp != Some(stamp)).then_some(table), portals })
+    }
+
+    pub fn learn(&mut self, own_node: &str, Reply { stamp, table, portals }: Reply) {
+        // This node may have taken over since it asked.
+        if self.is_served {
+            return;
+        }
+
+        self.table = table.map(|table| (stamp, table)).or(self.table.take());
+        self.others = portals
+            .into_iter()
+            .filter(|(node, _)| node != own_node)
+            .map(|(node, portals)| (node, (NodeReport { portals, ..NodeReport::default() }, None)))
+            .collect();
+    }
+}
