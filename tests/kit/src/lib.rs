@@ -6,6 +6,7 @@ pub mod command;
 pub mod interrupt;
 pub mod loop_device;
 pub mod netns;
+pub mod nvme;
 pub mod ports;
 pub mod suite;
 pub mod wait;

@@ -8,6 +8,7 @@ mod images;
 mod mirrors;
 mod moves;
 mod new_disks;
+mod nvme;
 mod partial_chunks;
 mod platforms;
 mod undo;

@@ -2,24 +2,14 @@
 
 use std::net::IpAddr;
 
-use linux::interfaces::{self, Address};
-
-fn is_in_subnet(ip: IpAddr, Address { ip: own, prefix, .. }: &Address) -> bool {
-    let differing = match (ip, own) {
-        (IpAddr::V4(a), IpAddr::V4(b)) => u128::from(a.to_bits() ^ b.to_bits()),
-        (IpAddr::V6(a), IpAddr::V6(b)) => a.to_bits() ^ b.to_bits(),
-        _ => return false,
-    };
-
-    differing.checked_shr(u32::from(interfaces::bits(ip).saturating_sub(*prefix))).is_none_or(|network| network == 0)
-}
+use linux::interfaces::Address;
 
 /// This node's address in the subnet of each of a pool's floating addresses, so that other networks stay out of the pool as they do
 /// with iSCSI. Without one, hosts have to follow the floating address. `floating` has those of all services.
 pub(super) fn fixed_addresses(portals: &[IpAddr], own: &[Address], floating: &[IpAddr]) -> Vec<IpAddr> {
     let is_fixed = |address: &&Address| !floating.contains(&address.ip) && !portals.contains(&address.ip);
     let beside = |portal: &IpAddr| {
-        own.iter().filter(is_fixed).find(|address| is_in_subnet(*portal, address)).map_or(*portal, |address| address.ip)
+        own.iter().filter(is_fixed).find(|address| address.covers(*portal)).map_or(*portal, |address| address.ip)
     };
 
     let mut addresses = Vec::from_iter(portals.iter().map(beside));

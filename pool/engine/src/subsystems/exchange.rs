@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::table::NamespaceTable;
 
-pub(super) const VERSION: u32 = 1;
+const VERSION: u32 = 1;
+/// A report with more hosts is sent in parts, so that each fits into a message.
+const HOSTS_PER_REQUEST: usize = 64;
 /// After this time without a report, a node counts as down.
 const REPORT_LIFETIME: Duration = Duration::from_secs(20);
 
@@ -28,11 +30,13 @@ pub(crate) struct NodeReport {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Request {
-    pub version: u32,
-    pub node: String,
-    pub report: NodeReport,
+    version: u32,
+    node: String,
+    report: NodeReport,
+    /// Whether its paths add to those of the previous request.
+    is_continued: bool,
     /// The stamp of the table that it has.
-    pub stamp: Option<u64>,
+    stamp: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -79,6 +83,25 @@ impl PoolKnowledge {
         running.map(|(node, (report, _))| (node.clone(), report.clone())).collect()
     }
 
+    /// The requests with this node's report.
+    pub fn requests(&self, own_node: &str) -> Vec<Request> {
+        let NodeReport { portals, paths, failures } = &self.own;
+        let part = |number: usize| {
+            let paths = paths.iter().skip(number * HOSTS_PER_REQUEST).take(HOSTS_PER_REQUEST);
+            let paths = paths.map(|(host, paths)| (host.clone(), paths.clone())).collect();
+
+            Request {
+                version: VERSION,
+                node: own_node.to_owned(),
+                report: NodeReport { portals: portals.clone(), paths, failures: failures.clone() },
+                is_continued: number > 0,
+                stamp: self.table.as_ref().map(|(stamp, _)| *stamp),
+            }
+        };
+
+        (0..paths.len().div_ceil(HOSTS_PER_REQUEST).max(1)).map(part).collect()
+    }
+
     pub fn answer(&mut self, own_node: String, request: Request) -> PoolResult<Reply> {
         if request.version != VERSION {
             return Err(ErrorKind::Refused.error(format!("version {} of the NVMe report is unknown", request.version)));
@@ -86,7 +109,13 @@ impl PoolKnowledge {
 
         let table = self.table.clone().filter(|_| self.is_served);
         let (stamp, table) = table.ok_or_else(|| ErrorKind::Unavailable.error("the pool has moved"))?;
-        self.others.insert(request.node, (request.report, Some(Instant::now())));
+
+        let (report, time) = self.others.entry(request.node).or_default();
+        *time = Some(Instant::now());
+        match request.is_continued {
+            true => report.paths.extend(request.report.paths),
+            false => *report = request.report,
+        }
 
         let others = self.others.iter().map(|(node, (report, _))| (node.clone(), report.portals.clone()));
         let portals = others.chain([(own_node, self.own.portals.clone())]).collect();
@@ -105,5 +134,32 @@ impl PoolKnowledge {
             .filter(|(node, _)| node != own_node)
             .map(|(node, portals)| (node, (NodeReport { portals, ..NodeReport::default() }, None)))
             .collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standby_reports_all_of_its_hosts_and_gets_the_table_once() {
+        let node = |portal: &str| PoolKnowledge {
+            own: NodeReport { portals: vec![portal.parse().unwrap()], ..NodeReport::default() },
+            ..PoolKnowledge::default()
+        };
+        let (mut serving, mut standby) = (node("10.0.0.1:4420"), node("10.0.0.2:4420"));
+        standby.own.paths.extend((0..150).map(|number| (format!("nqn.{number}"), BTreeSet::new())));
+        serving.serve(NamespaceTable::default());
+
+        for has_table in [true, false] {
+            for request in standby.requests("b") {
+                let reply = serving.answer("a".into(), request).unwrap();
+                assert_eq!(reply.table.is_some(), has_table);
+                standby.learn("b", reply);
+            }
+        }
+
+        assert_eq!(serving.standbys()["b"].paths, standby.own.paths);
+        assert_eq!((standby.portals().len(), standby.table), (2, serving.table));
     }
 }

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use base::lock;
 pub(crate) use exchange::NodeReport;
-use exchange::{PoolKnowledge, Request, VERSION};
+use exchange::{PoolKnowledge, Request};
 use ha_engine::state::Enforcer;
 use linux::interfaces::RtnetlinkSocket;
 use pool_api::operations::PoolKind;
@@ -76,6 +76,8 @@ struct Hosts {
 struct Published {
     /// By the pools' targets.
     hosts: BTreeMap<String, Hosts>,
+    /// Whether the engine may have a subsystem.
+    has_subsystems: bool,
     is_stopped: bool,
 }
 
@@ -220,22 +222,17 @@ impl NvmeService {
         for config in owner.configs()?.iter().filter(|config| config.definition.kind.is_clustered()) {
             let target = &config.definition.target;
             let is_standby = |pool: &&PoolKnowledge| !pool.is_served && !pool.own.portals.is_empty() && is_due(pool);
-            let Some(request) = lock(&self.pools).get(target).filter(is_standby).map(|pool| Request {
-                version: VERSION,
-                node: node.clone(),
-                report: pool.own.clone(),
-                stamp: pool.table.as_ref().map(|(stamp, _)| *stamp),
-            }) else {
-                continue;
-            };
+            let requests = lock(&self.pools).get(target).filter(is_standby).map(|pool| pool.requests(&node));
 
-            let request = serde_json::to_value(request).map_err(|e| ErrorKind::Storage.error(e))?;
-            let reply = match self.router.forward(&format!("{ADDRESS_PREFIX}{target}"), request) {
-                // No node serves it now.
-                Err(error) if error.kind == ErrorKind::Unavailable => continue,
-                reply => serde_json::from_value(reply?).map_err(|e| ErrorKind::Storage.error(e))?,
-            };
-            lock(&self.pools).entry(target.clone()).or_default().learn(&node, reply);
+            for request in requests.into_iter().flatten() {
+                let request = serde_json::to_value(request).map_err(|e| ErrorKind::Storage.error(e))?;
+                let reply = match self.router.forward(&format!("{ADDRESS_PREFIX}{target}"), request) {
+                    // No node serves it now.
+                    Err(error) if error.kind == ErrorKind::Unavailable => break,
+                    reply => serde_json::from_value(reply?).map_err(|e| ErrorKind::Storage.error(e))?,
+                };
+                lock(&self.pools).entry(target.clone()).or_default().learn(&node, reply);
+            }
         }
 
         self.update()
@@ -249,7 +246,7 @@ impl NvmeService {
         let Some(snapshot) = host.access_store().last_known()?.filter(|_| !published.is_stopped) else { return Ok(false) };
 
         let is_in_use = snapshot.directory.pools().values().any(|pool| has_nqn(pool.records()));
-        if !is_in_use && published.hosts.is_empty() {
+        if !is_in_use && !published.has_subsystems {
             return Ok(false);
         }
 
@@ -262,7 +259,11 @@ impl NvmeService {
 
         for config in configs {
             let pool = &config.definition;
+            let old = old_hosts.remove(&pool.target);
+
+            // An unreplicated pool has no entry for a while after its node has left or joined a cluster. Its hosts continue.
             let records = snapshot.directory.pools().get(&nodes.address(pool)).map(|pool| pool.records());
+            let records = records.or(old.as_ref().map(|old| &old.records)).cloned();
             let table = lock(&self.pools).get(&pool.target).and_then(|known| known.table.clone());
 
             // A witness has no replica. A node that has had one keeps its hosts' paths while the replica is down.
@@ -270,10 +271,10 @@ impl NvmeService {
             let Some(records) = records.filter(|records| can_serve && has_nqn(records)) else { continue };
 
             let stamp = table.as_ref().map(|(stamp, _)| *stamp);
-            let hosts = old_hosts.remove(&pool.target).filter(|old| Arc::ptr_eq(&old.records, records) && old.stamp == stamp);
+            let hosts = old.filter(|old| Arc::ptr_eq(&old.records, &records) && old.stamp == stamp);
             let hosts = hosts.unwrap_or_else(|| Hosts {
-                access: table.map(|(_, table)| table).unwrap_or_default().access(records),
-                records: Arc::clone(records),
+                access: table.map(|(_, table)| table).unwrap_or_default().access(&records),
+                records,
                 stamp,
             });
 
@@ -282,12 +283,15 @@ impl NvmeService {
         }
 
         if !offered.is_empty() {
+            published.has_subsystems = true;
             Arc::clone(&host).start_target_engine().map_err(|e| ErrorKind::Refused.error(format!("{e:#}")))?;
         }
         if let Some(engine) = host.target_engine() {
             self.configure(&*host, &engine, &nodes, &offered, &published)?;
         }
-        Ok(is_in_use)
+
+        published.has_subsystems = !offered.is_empty();
+        Ok(is_in_use || published.has_subsystems)
     }
 
     fn configure(
@@ -300,7 +304,7 @@ impl NvmeService {
     ) -> PoolResult {
         let port = host.nvme_port();
         let with_port = |ips: &[IpAddr]| Vec::from_iter(ips.iter().map(|ip| SocketAddr::new(*ip, port)));
-        let own = RtnetlinkSocket::open().and_then(|mut socket| socket.addresses());
+        let own = RtnetlinkSocket::open().and_then(|socket| socket.addresses());
         let own = own.map_err(|e| unavailable("list this host's addresses", e))?;
         let floating = floating_addresses(&host.cluster_conf().unwrap_or_default());
         let common = Vec::from_iter(engine.portals().iter().map(|portal| portal.address.ip()));

@@ -67,7 +67,9 @@ impl LoginDirectory for SharedDirectory {
             return Err(LoginRefusal::Unavailable);
         }
 
-        if !found.acl.admits(client.initiator.as_str(), client.peer.ip()) {
+        // A pool's volumes reach a host with an NQN only through NVMe.
+        let is_nvme_host = found.is_pool() && nvme::is_nqn(client.initiator.as_str());
+        if is_nvme_host || !found.acl.admits(client.initiator.as_str(), client.peer.ip()) {
             let initiator = &client.initiator;
             let ip = client.peer.ip();
             tracing::warn!(

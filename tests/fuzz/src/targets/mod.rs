@@ -24,6 +24,7 @@ mod lvs_packet;
 mod lvs_table;
 mod mgmt;
 mod node_records;
+mod nvme;
 mod pcs;
 mod pdu;
 mod qdisk;
@@ -45,6 +46,7 @@ pub const TARGETS: &[FuzzTarget] = &[
     chap::TARGET,
     cdb::TARGET,
     target_sessions::TARGET,
+    nvme::TARGET,
     targets_conf::TARGET,
     mgmt::TARGET,
     cluster_conf::TARGET,
