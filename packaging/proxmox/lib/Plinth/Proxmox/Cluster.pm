@@ -8,6 +8,7 @@ use PVE::Cluster;
 use PVE::INotify;
 
 use Plinth::Proxmox::Names qw(parse_disk_name);
+use Plinth::Proxmox::Transport;
 
 sub this_node () {
     return PVE::INotify::nodename();
@@ -76,7 +77,7 @@ sub _other_nodes ($pool, $disk) {
     my %node_of;
 
     for my $host (keys %{ $disk->{mappings} }) {
-        my ($node) = $is_node{$host} ? $host : $host =~ /\A\Q$prefix\E(.+)/;
+        my $node = $is_node{$host} ? $host : Plinth::Proxmox::Transport::node_of_host($prefix, $host);
         $node_of{$host} = $node if defined $node && $node ne this_node();
     }
 

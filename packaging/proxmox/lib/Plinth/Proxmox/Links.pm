@@ -18,13 +18,14 @@ sub path ($self, $name) {
     return "$self->{directory}/$name";
 }
 
-# Returns pairs of a disk's name and its WWN.
-sub all ($self) {
+# Returns pairs of a disk's name and its WWN, for the links to the devices of $target's transport.
+sub all ($self, $target) {
     my %wwn_of;
 
     for my $name (entries($self->{directory})) {
-        my ($wwn) = (readlink($self->path($name)) // q{}) =~ /-3([0-9a-f]{32})\z/ or next;
-        $wwn_of{$name} = $wwn;
+        my $destination = readlink($self->path($name)) // next;
+        my ($wwn) = $destination =~ /([0-9a-f]{32})\z/ or next;
+        $wwn_of{$name} = $wwn if $destination eq $target->device($wwn)->stable_path;
     }
 
     return %wwn_of;
@@ -40,9 +41,9 @@ sub create ($self, $name, $destination) {
     return;
 }
 
-sub remove_all_to ($self, $wwn) {
-    my %wwn_of = $self->all;
-    remove_file($self->path($_)) for grep { $wwn_of{$_} eq $wwn } keys %wwn_of;
+sub remove_all_to ($self, $destination) {
+    my @links = map { $self->path($_) } entries($self->{directory});
+    remove_file($_) for grep { (readlink($_) // q{}) eq $destination } @links;
     return;
 }
 

@@ -8,6 +8,7 @@ use Sys::Syslog qw(openlog syslog);
 use Plinth::Proxmox::Clock qw(now);
 use Plinth::Proxmox::Command;
 use Plinth::Proxmox::Files qw(read_file system_path with_lock write_file);
+use Plinth::Proxmox::Host;
 use Plinth::Proxmox::Node;
 use Plinth::Proxmox::Pool;
 use Plinth::Proxmox::Settings;
@@ -40,11 +41,21 @@ sub run ($settings, $node) {
 
     # Retries would keep the node's lock from tasks that a user is waiting for.
     my $pool = Plinth::Proxmox::Pool->new($settings, once => 1, timeout => $REQUEST_TIMEOUT);
-    my $reconcile = sub {
-        Plinth::Proxmox::Node->locked($pool, $node, sub ($locked) { $locked->reconcile });
-    };
+    return with_lock('maintenance_' . $settings->storage, 0, sub { _reconcile($pool, $node) });
+}
 
-    return with_lock('maintenance_' . $settings->storage, 0, $reconcile);
+# Disks that were active when the storage's transport changed still use the old one.
+sub _reconcile ($pool, $node) {
+    my @transports = Plinth::Proxmox::Host::transports_of_node($pool, $node);
+    my $reconcile = sub ($locked) { $locked->reconcile };
+    my @errors;
+
+    for my $transport (@transports ? @transports : $pool->settings->transport) {
+        eval { Plinth::Proxmox::Node->locked($pool, $node, $transport, $reconcile); 1 } or push @errors, $@;
+    }
+
+    die join q{}, @errors if @errors;
+    return;
 }
 
 1;

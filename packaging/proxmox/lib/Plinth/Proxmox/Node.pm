@@ -1,7 +1,8 @@
 # Activates and deactivates a pool's disks on this node.
 #
 # A kernel addresses a disk only by its LUN. A disk is therefore mapped before its device is created, and its LUN is
-# released only after the device is gone. An object of this class exists only while the node's lock for the pool is held.
+# released only after the device is gone. An object of this class uses one transport, and exists only while the node's lock
+# for the pool is held.
 package Plinth::Proxmox::Node;
 
 use v5.36;
@@ -9,25 +10,21 @@ use v5.36;
 use List::Util qw(any uniq);
 
 use Plinth::Proxmox::Clock qw(pause wait_for);
-use Plinth::Proxmox::Device;
 use Plinth::Proxmox::Files qw(with_lock);
 use Plinth::Proxmox::Host;
 use Plinth::Proxmox::Links;
-use Plinth::Proxmox::Target;
 
 my $LOCK_TIMEOUT = 180;
 my $LOGIN_TIMEOUT = 45;
 my $LOGIN_RETRY_DELAY = 1;
 
 # Calls $action with the node called $name.
-sub locked ($class, $pool, $name, $action) {
+sub locked ($class, $pool, $name, $transport, $action) {
     my $settings = $pool->settings;
 
     my $with_node = sub {
-        my $host = Plinth::Proxmox::Host->register($pool, $name);
-        my $view = $pool->describe;
-        my @portals = $settings->portals ? $settings->portals : @{ $view->{portals} };
-        my $target = Plinth::Proxmox::Target->new($view->{target}, @portals);
+        my $host = Plinth::Proxmox::Host->register($pool, $name, $transport);
+        my $target = $transport->target_class->of_pool($pool);
         my $links = Plinth::Proxmox::Links->new($settings);
 
         return $action->(bless { pool => $pool, host => $host, target => $target, links => $links }, $class);
@@ -40,7 +37,7 @@ sub activate ($self, $name, $is_read_only) {
     my $disk = $self->{pool}->get($name);
     my $device = $self->_device($disk->{wwn});
 
-    Plinth::Proxmox::Device::check_daemon();
+    $self->{target}->check_node($self->{host});
     $self->_log_in;
 
     if (!$self->_mapping($disk) || !$self->_has_only_lun($device, $self->_mapping($disk)->{lun})) {
@@ -49,6 +46,9 @@ sub activate ($self, $name, $is_read_only) {
         $self->_discard($disk->{wwn})
             or die "cannot activate $name: a process on this node still has it open from an earlier activation\n";
         $self->_release_stale_luns;
+
+        # With NVMe, the device appears as soon as the disk is mapped.
+        $device->mark;
         $disk = $self->{pool}->map_to($name, $self->{host}->name, $is_read_only);
     }
 
@@ -71,13 +71,17 @@ sub deactivate ($self, $name, %options) {
         $device->flush if !$options{is_obsolete} && !$self->_mapping($disk)->{is_read_only};
 
         $device->remove;
-        $self->{links}->remove_all_to($disk->{wwn});
+        $self->{links}->remove_all_to($device->stable_path);
         $self->{pool}->unmap_from($name, $self->{host}->name);
     } elsif ($disk) {
         $self->_discard($disk->{wwn}) or die "cannot deactivate $name: it is in use on this node\n";
     }
 
-    return $self->_release_stale_luns;
+    $self->_release_stale_luns;
+
+    # With NVMe, the device has existed until now.
+    $self->_device($disk->{wwn})->remove if $disk;
+    return;
 }
 
 # Makes an active disk's device as large as the volume.
@@ -96,7 +100,7 @@ sub flush ($self, $disk) {
 sub reconcile ($self) {
     $self->_release_stale_luns;
 
-    my %linked = $self->{links}->all;
+    my %linked = $self->{links}->all($self->{target});
     my %is_mapped = map { $_ => 1 } $self->{host}->mapped_disks;
 
     # A reboot or an interrupted activation leaves a mapping without a link.
@@ -119,7 +123,7 @@ sub _restore_paths ($self, @names) {
     return if !@names;
     warn "$_\n" for $self->{target}->log_in($self->{host});
 
-    my %linked = $self->{links}->all;
+    my %linked = $self->{links}->all($self->{target});
     my $session_count = grep { $_->{is_up} } $self->{target}->sessions;
     my %path_count;
     $path_count{ $_->{wwn} }++ for grep { $_->{is_up} } $self->{target}->devices;
@@ -145,7 +149,7 @@ sub _log_in ($self) {
     };
 
     if (!wait_for($LOGIN_TIMEOUT, $has_session)) {
-        my $reason = join('; ', @errors) || 'no session is up; see `iscsiadm -m session -P 1`';
+        my $reason = join('; ', @errors) || "no session is up; see `${\ $self->{target}->status_command}`";
         die "cannot log in to pool ${\ $self->{pool}->settings->pool}: $reason\n";
     }
 
@@ -174,6 +178,8 @@ sub _release_stale_luns ($self) {
     my %is_stale = map { $_ => 1 } @{ $stale->{luns} };
     return if !%is_stale;
 
+    $self->{target}->drop_luns(keys %is_stale);
+
     my @devices = $self->{target}->devices;
     my @leftovers = grep { $is_stale{ $_->{lun} } } @devices;
     my %is_current = map { $_->{wwn} => 1 } grep { !$is_stale{ $_->{lun} } } @devices;
@@ -195,7 +201,7 @@ sub _discard ($self, $wwn, @timeout) {
     return 0 if !$device->is_idle(@timeout);
 
     $device->remove;
-    $self->{links}->remove_all_to($wwn);
+    $self->{links}->remove_all_to($device->stable_path);
     return 1;
 }
 
@@ -208,7 +214,7 @@ sub _mapping ($self, $disk) {
 }
 
 sub _device ($self, $wwn) {
-    return Plinth::Proxmox::Device->new($self->{target}, $wwn);
+    return $self->{target}->device($wwn);
 }
 
 1;

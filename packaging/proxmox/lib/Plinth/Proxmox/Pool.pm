@@ -24,7 +24,7 @@ sub new ($class, $settings, %options) {
 sub settings ($self) { return $self->{settings} }
 sub api ($self) { return $self->{api} }
 
-# Returns the pool's `format`, `target`, `portals`, and its `total`, `free` and `used` bytes.
+# Returns the pool's `format`, `target`, `portals`, its `nvme` subsystem if it has one, and its `total`, `free` and `used` bytes.
 sub describe ($self) {
     my $pool = $self->{api}->request(GET => $self->{path});
     my $usage = $pool->{usage} // die "pool $pool->{name} is offline: ${\ join '; ', @{ $pool->{problems} }}\n";
@@ -35,6 +35,7 @@ sub describe ($self) {
         total => _number($usage->{size_bytes}),
         used => _number($usage->{used_bytes}),
         free => _number($free > 0 ? $free : 0),
+        nvme => $pool->{nvme} && _subsystem($pool->{nvme}),
         _target_and_portals($pool),
     };
 }
@@ -194,6 +195,13 @@ sub _target_and_portals ($view) {
         target => checked('target name', $view->{target}, qr/[a-z][\w.:-]+/ai, 'an iSCSI name'),
         portals => [map { Plinth::Proxmox::Settings::checked_portal($_) } @{ $view->{portals} }],
     );
+}
+
+sub _subsystem ($view) {
+    return {
+        subsystem => checked('subsystem name', $view->{subsystem}, qr/nqn[.][\w.:-]+/a, 'an NQN'),
+        portals => [map { Plinth::Proxmox::Settings::checked_portal($_) } @{ $view->{portals} }],
+    };
 }
 
 sub _number ($value) {

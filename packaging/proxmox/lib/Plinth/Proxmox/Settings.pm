@@ -5,6 +5,7 @@ use v5.36;
 
 use Plinth::Proxmox::Files qw(read_file remove_file system_path write_file);
 use Plinth::Proxmox::Names qw(checked);
+use Plinth::Proxmox::Transport;
 
 my $ADDRESS = qr/[A-Za-z0-9][A-Za-z0-9.-]*|\[[0-9A-Fa-f:.]+\]/;
 my $LOOPBACK = qr/localhost|127[.]0[.]0[.]1/;
@@ -14,7 +15,7 @@ my $URL = qr{(?:https://$ADDRESS|http://$LOOPBACK)(?::[0-9]+)?};
 
 # The options in storage.cfg that this class reads.
 sub option_names () {
-    return qw(plinth-api plinth-pool plinth-prefix plinth-ca-file plinth-portals);
+    return qw(plinth-api plinth-pool plinth-prefix plinth-ca-file plinth-portals plinth-transport);
 }
 
 sub new ($class, $storage, $config) {
@@ -34,6 +35,7 @@ sub new ($class, $storage, $config) {
         ),
         ca_file => $ca_file && checked('plinth-ca-file', $ca_file, qr{/[[:print:]]+}a, 'an absolute path'),
         portals => [map { checked_portal($_) } @portals],
+        transport => Plinth::Proxmox::Transport->named($config->{'plinth-transport'} // 'iscsi'),
     }, $class;
 }
 
@@ -46,6 +48,9 @@ sub urls ($self) { return @{ $self->{urls} } }
 sub pool ($self) { return $self->{pool} }
 sub ca_file ($self) { return $self->{ca_file} }
 sub portals ($self) { return @{ $self->{portals} } }
+
+# The transport of the disks that are not active yet.
+sub transport ($self) { return $self->{transport} }
 
 # The start of the names of this cluster's volumes and hosts.
 sub prefix ($self) { return "$self->{prefix}-" }

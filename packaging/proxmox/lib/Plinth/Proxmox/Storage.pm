@@ -12,6 +12,7 @@ use Plinth::Proxmox::Pool;
 use Plinth::Proxmox::Stream;
 
 my $POOL_FORMAT_MIN = 2;
+my $SWITCH_ADVICE = 'To switch a disk, shut down its guest and start it again; a live migration is not enough.';
 
 sub new ($class, $settings, %options) {
     return bless { settings => $settings, pool => Plinth::Proxmox::Pool->new($settings, %options) }, $class;
@@ -35,7 +36,26 @@ sub check_setup ($self, $is_new) {
 
     my $node = Plinth::Proxmox::Cluster::this_node();
     Plinth::Proxmox::Host::check_prefix_is_free($pool, $node, Plinth::Proxmox::Cluster::all_nodes()) if $is_new;
-    Plinth::Proxmox::Host->register($pool, $node)->publish_credentials;
+
+    my $transport = $self->{settings}->transport;
+    my $host = Plinth::Proxmox::Host->register($pool, $node, $transport);
+    $host->publish_credentials;
+    return if $transport->name ne 'nvme';
+
+    $transport->target_class->of_pool($pool)->check_node($host);
+    warn "plinth-portals applies only to iSCSI; with NVMe/TCP, nodes connect to all of the pool's addresses\n"
+        if $self->{settings}->portals;
+    return;
+}
+
+# Tells the user which disks do not follow a new setting yet.
+sub report_other_transport ($self) {
+    my $transport = $self->{settings}->transport->name;
+    my %transport_of = Plinth::Proxmox::Host::transports_of_disks($self->{pool}, $self->{pool}->volumes);
+    my @names = grep { $transport_of{$_}->name ne $transport } sort keys %transport_of;
+    return if !@names;
+
+    warn "these disks keep their old transport while they are active: @names. $SWITCH_ADVICE\n";
     return;
 }
 
@@ -43,16 +63,23 @@ sub activate ($self, $name) {
     my $is_read_only = $name =~ /@/ || parse_disk_name($name)->{is_template};
     Plinth::Proxmox::Cluster::fence_offline_nodes($self->{pool}, $self->{pool}->get($name)) if !$is_read_only;
 
-    return $self->_on_this_node(activate => $name, $is_read_only);
+    my $disk = $self->{pool}->get($name);
+    my $transport = $self->_transport_of($disk);
+    my @hosts = sort keys %{ $disk->{mappings} };
+    warn "disk $name uses ${\ $transport->label}, because it is still mapped to @hosts. $SWITCH_ADVICE\n"
+        if $transport->name ne $self->{settings}->transport->name;
+
+    return $self->_on_this_node($transport, activate => $name, $is_read_only);
 }
 
 sub deactivate ($self, $name, %options) {
-    return $self->_on_this_node(deactivate => $name, %options);
+    my $transport = $self->_transport_of($self->{pool}->find($name));
+    return $self->_on_this_node($transport, deactivate => $name, %options);
 }
 
 sub resize ($self, $name, $bytes) {
     my $disk = $self->{pool}->resize($name, $bytes);
-    $self->_on_this_node(grow => $disk);
+    $self->_on_this_node($self->_transport_of($disk), grow => $disk);
     return $disk->{size};
 }
 
@@ -74,7 +101,7 @@ sub rename_volume ($self, $name, $new_name) {
 
 sub create_snapshot ($self, $name, $snapshot) {
     my $volume = $self->{pool}->get($name);
-    $self->_on_this_node(flush => $volume) if %{ $volume->{mappings} };
+    $self->_on_this_node($self->_transport_of($volume), flush => $volume) if %{ $volume->{mappings} };
 
     return $self->{pool}->create_snapshot($name, $snapshot);
 }
@@ -99,7 +126,7 @@ sub export_disk ($self, $name, $stream) {
 # Fills a new disk from a stream whose size has been read. Deletes the disk if that fails.
 sub import_disk ($self, $name, $size, $stream) {
     my $fill = sub {
-        $self->_on_this_node(activate => $name, 0);
+        $self->_on_this_node($self->{settings}->transport, activate => $name, 0);
         Plinth::Proxmox::Stream::receive_disk($stream, $size, $self->_path($name));
         $self->deactivate($name);
         return 1;
@@ -125,9 +152,15 @@ sub _deactivate_everywhere ($self, $disk, %options) {
     return Plinth::Proxmox::Cluster::evict_other_nodes($self->{pool}, $disk);
 }
 
-sub _on_this_node ($self, $method, @arguments) {
+# All hosts of a disk have one transport, so a disk follows the setting only once no node has it.
+sub _transport_of ($self, $disk) {
+    my (undef, $transport) = Plinth::Proxmox::Host::transports_of_disks($self->{pool}, $disk // ());
+    return $transport // $self->{settings}->transport;
+}
+
+sub _on_this_node ($self, $transport, $method, @arguments) {
     my $action = sub ($node) { $node->$method(@arguments) };
-    Plinth::Proxmox::Node->locked($self->{pool}, Plinth::Proxmox::Cluster::this_node(), $action);
+    Plinth::Proxmox::Node->locked($self->{pool}, Plinth::Proxmox::Cluster::this_node(), $transport, $action);
     return;
 }
 

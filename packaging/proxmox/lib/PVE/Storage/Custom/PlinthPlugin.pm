@@ -16,6 +16,7 @@ use Plinth::Proxmox::Names qw(disk_name parse_disk_name);
 use Plinth::Proxmox::Settings;
 use Plinth::Proxmox::Storage;
 use Plinth::Proxmox::Stream;
+use Plinth::Proxmox::Transport;
 
 my $API_VERSION_MAX = 15;
 my $STATUS_TIMEOUT = 5;
@@ -67,16 +68,25 @@ sub properties (@) {
         'plinth-ca-file' => "File with the certificate authority of Plinth's API. Every node must have it.",
         'plinth-pool' => 'Pool that stores the disks.',
         'plinth-portals' =>
-            "Portals to use, as ADDRESS:PORT and separated by commas. The default is all of the pool's.",
+            "iSCSI portals to use, as ADDRESS:PORT and separated by commas. The default is all of the pool's.",
         'plinth-prefix' => "Start of the names of this cluster's volumes and hosts. Each cluster needs its own.",
     );
+    my %properties = map { $_ => { type => 'string', description => $descriptions{$_} } } keys %descriptions;
 
-    return { map { $_ => { type => 'string', description => $descriptions{$_} } } keys %descriptions };
+    # All plugins share one set of names, and the GlusterFS plugin has `transport`.
+    $properties{'plinth-transport'} = {
+        type => 'string',
+        enum => [Plinth::Proxmox::Transport::names()],
+        default => 'iscsi',
+        description => 'Protocol for the disks: iSCSI or NVMe/TCP. A disk that is active keeps its protocol.',
+    };
+    return \%properties;
 }
 
 # The token is the `password`, because pvesm prompts for that option, and all versions keep it out of storage.cfg.
 sub options (@) {
-    my @optional = qw(plinth-ca-file plinth-portals password bwlimit content disable format nodes shared);
+    my @optional =
+        qw(plinth-ca-file plinth-portals plinth-transport password bwlimit content disable format nodes shared);
 
     return {
         'plinth-api' => {},
@@ -119,7 +129,9 @@ sub on_update_hook_full ($class, $id, $config, $changes, $deleted, $sensitive, @
     $settings->use_token($sensitive->{password}) if $has_token;
 
     _check_no_alias($settings) if exists $changes->{'plinth-api'};
-    Plinth::Proxmox::Storage->new($settings, timeout => $SETUP_REQUEST_TIMEOUT)->check_setup(0);
+    my $storage = Plinth::Proxmox::Storage->new($settings, timeout => $SETUP_REQUEST_TIMEOUT);
+    $storage->check_setup(0);
+    $storage->report_other_transport if any { $_ eq 'plinth-transport' } keys %$changes, @{ $deleted // [] };
     $settings->store_token if $has_token;
     return;
 }
