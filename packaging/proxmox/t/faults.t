@@ -3,7 +3,7 @@ use v5.36;
 
 use Test::More;
 
-use TestCluster;
+use TestCluster qw(warnings_of);
 
 my $MIB = 1 << 20;
 my $cluster = TestCluster->new;
@@ -21,14 +21,6 @@ sub active_disk ($guest) {
 
 sub lun_of ($name) {
     return $cluster->volume($name)->{mappings}[0]{lun};
-}
-
-sub warnings_of ($action) {
-    my $warnings = q{};
-    local $SIG{__WARN__} = sub ($message) { $warnings .= $message };
-
-    $action->();
-    return $warnings;
 }
 
 subtest 'each change succeeds if its reply is lost' => sub {

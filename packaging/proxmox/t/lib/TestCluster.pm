@@ -3,15 +3,19 @@ package TestCluster;
 
 use v5.36;
 
+use Exporter 'import';
 use File::Path qw(make_path);
-use JSON::XS qw(encode_json);
+use IO::Socket::IP;
+use JSON::XS qw(decode_json encode_json);
 use Scalar::Util qw(tainted);
 use Time::HiRes;
 
 use PVE::Storage;
 use PVE::Storage::Custom::PlinthPlugin;
-use TestKernel;
+use TestNvmeKernel;
 use TestPool;
+
+our @EXPORT_OK = qw(warnings_of);
 
 my $PLUGIN = 'PVE::Storage::Custom::PlinthPlugin';
 
@@ -24,6 +28,14 @@ my %IS_CONFIG_FIRST = map { $_ => 1 } qw(
 my @pools;
 END { $_->stop for @pools }
 
+sub warnings_of ($action) {
+    my $warnings = q{};
+    local $SIG{__WARN__} = sub ($message) { $warnings .= $message };
+
+    $action->();
+    return $warnings;
+}
+
 sub new ($class) {
     my $pool = TestPool->new;
     push @pools, $pool;
@@ -32,8 +44,12 @@ sub new ($class) {
     my $self = bless { pool => $pool, config => $config, commands => [], connected => [], skipped => 0 }, $class;
 
     for my $node (qw(a b)) {
-        $self->{kernels}{$node} = TestKernel->new($node, sub { $self->_luns_of($node) });
+        $self->{kernels}{$node} =
+            TestNvmeKernel->new($node, sub { $self->_luns_of($node) }, sub { $self->_luns_of("$node.nvme") });
     }
+
+    $self->{nvme_listeners} = [map { IO::Socket::IP->new(LocalAddr => $_, Listen => 1024) } qw(127.0.0.1 127.0.0.2)];
+    $self->set_serves_nvme(1);
 
     make_path($self->kernel('a')->root . '/etc/pve');
     symlink $self->kernel('a')->root . '/etc/pve', $self->kernel('b')->root . '/etc/pve';
@@ -67,6 +83,13 @@ sub stale_luns ($self) {
 # The simulated nodes have no real sessions, so this adds hosts to the API's `connected` fields.
 sub set_connected ($self, @hosts) {
     $self->{connected} = \@hosts;
+    return;
+}
+
+# The real pool has one node, so its view gets the NVMe portals of two simulated ones.
+sub set_serves_nvme ($self, $serves) {
+    my @portals = map { $_->sockhost . q{:} . $_->sockport } @{ $self->{nvme_listeners} };
+    $self->{nvme} = $serves ? { subsystem => 'nqn.2001-04.com.example:tank', portals => \@portals } : undef;
     return;
 }
 
@@ -139,6 +162,12 @@ sub _alter_reply ($self, $request, $result) {
         return { code => 56, output => q{}, errors => 'curl: (56) Recv failure' };
     }
 
+    if ($method ne 'GET' && $url =~ m{/volumes/}) {
+        $_->notify for values %{ $self->{kernels} };
+    } elsif ($url =~ m{/pools/tank\z} && $result->{output} =~ /\A(.+)\n200\z/s) {
+        $result->{output} = encode_json({ %{ decode_json("$1") }, nvme => $self->{nvme} }) . "\n200";
+    }
+
     my $connected = encode_json($self->{connected});
     $result->{output} =~ s/"connected":\s*\[\]/"connected":$connected/;
     return $result;
@@ -148,12 +177,12 @@ sub _client ($self) {
     return Plinth::Proxmox::Pool->new(Plinth::Proxmox::Settings->new('san', $self->{config}));
 }
 
-sub _luns_of ($self, $node) {
+sub _luns_of ($self, $host) {
     my $pool = $self->_client;
     my %luns;
 
     for my $view (map { $pool->api->list("pools/tank/$_") } qw(volumes snapshots)) {
-        for my $mapping (grep { $_->{host} =~ /\A(?:pve-)?$node\z/ } @{ $view->{mappings} }) {
+        for my $mapping (grep { $_->{host} =~ /\A(?:pve-)?\Q$host\E\z/ } @{ $view->{mappings} }) {
             my ($wwn) = $view->{wwn} =~ /(.+)/;
             $luns{ $mapping->{lun} } = { wwn => $wwn, size => $view->{size_bytes} };
         }

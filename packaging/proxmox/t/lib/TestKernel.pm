@@ -58,13 +58,13 @@ sub map_size ($self, $wwn) {
     return 512 * read_file("$self->{root}/sys/block/$self->{maps}{\"3$wwn\"}/size");
 }
 
-# Returns the exit code and the output of a command.
+# Returns the exit code, the output and the errors of a command.
 sub run ($self, $input, $program, @arguments) {
     my $handler = $self->can("run_$program") or die "unexpected command: $program @arguments\n";
-    my ($code, $output) = $self->$handler($input, @arguments);
+    my ($code, $output, $errors) = $self->$handler($input, @arguments);
 
     $self->_update_maps;
-    return { code => $code, output => $output // q{}, errors => q{} };
+    return { code => $code, output => $output // q{}, errors => $errors // q{} };
 }
 
 sub run_iscsiadm ($self, $, @arguments) {
