@@ -29,6 +29,11 @@ fn plugin_manages_disks_needs_curl_needs_json_xs() {
 }
 
 #[test]
+fn plugin_uses_nvme_needs_curl_needs_json_xs() {
+    run_perl_test("nvme");
+}
+
+#[test]
 fn plugin_keeps_data_safe_after_faults_needs_curl_needs_json_xs() {
     run_perl_test("faults");
 }

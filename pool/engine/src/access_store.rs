@@ -86,7 +86,11 @@ impl AccessStore {
     }
 
     /// Calls `apply` after each change of the directory, which waits for it. See [`StateHandle::enforce`].
-    pub(crate) fn enforce(&self, name: &str, apply: impl Fn() -> PoolResult + Send + 'static) -> PoolResult<Enforcer> {
+    pub(crate) fn enforce(
+        &self,
+        name: &str,
+        apply: impl Fn() -> PoolResult + Send + 'static,
+    ) -> PoolResult<Enforcer> {
         self.state
             .enforce(name, &SECTIONS, move |_| Ok(apply()?))
             .map_err(|e| ErrorKind::Unavailable.error(format!("cannot start a thread: {e}")))

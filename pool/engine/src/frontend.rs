@@ -152,7 +152,10 @@ impl TargetFrontend {
     }
 
     fn publish_namespaces(&self, catalog: &Catalog) {
-        let exports = self.luns.iter().filter_map(|(name, (volume, _))| Some((&**volume, catalog.unit(name)?.size_bytes)));
+        let exports = self
+            .luns
+            .iter()
+            .filter_map(|(name, (volume, _))| Some((&**volume, catalog.unit(name)?.size_bytes)));
 
         self.nvme.serve(&self.pool.target, NamespaceTable::of(exports));
     }
@@ -201,7 +204,9 @@ impl TargetFrontend {
         let mut holders = holders.ok_or_else(closed)?;
 
         // An NVMe host keeps its devices until it has also removed its paths to the standby, which reports that with a delay.
-        for host in self.nvme.standbys(&self.pool.target).into_values().flat_map(|standby| standby.paths.into_keys()) {
+        for host in
+            self.nvme.standbys(&self.pool.target).into_values().flat_map(|standby| standby.paths.into_keys())
+        {
             holders.entry(host).or_insert(HolderState::Leaving);
         }
         Ok(holders)
@@ -447,7 +452,8 @@ impl Frontend for TargetFrontend {
     fn nvme(&self) -> PoolResult<Option<NvmeView>> {
         let portals = self.advertised(&self.nvme.portals(&self.pool.target))?;
 
-        Ok((!portals.is_empty()).then(|| NvmeView { subsystem: nvme::subsystem_of(&self.pool.target), portals }))
+        Ok((!portals.is_empty())
+            .then(|| NvmeView { subsystem: nvme::subsystem_of(&self.pool.target), portals }))
     }
 }
 

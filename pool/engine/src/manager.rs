@@ -96,8 +96,13 @@ impl PoolManager {
             check_distinct(&worker.config().definition, &new)?;
         }
 
-        let worker =
-            pool_thread::start(self.host()?, config, Arc::clone(&self.listeners), Arc::clone(&self.router), Arc::clone(&self.nvme))?;
+        let worker = pool_thread::start(
+            self.host()?,
+            config,
+            Arc::clone(&self.listeners),
+            Arc::clone(&self.router),
+            Arc::clone(&self.nvme),
+        )?;
         workers.insert(new.name, Arc::clone(&worker));
         Ok(worker)
     }

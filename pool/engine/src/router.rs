@@ -332,7 +332,9 @@ fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes
     let worker = match manager.destination(&pool) {
         Some(Destination::Worker(worker)) => worker,
         Some(Destination::Reply(reply)) => return send_reply(group, id, &reply).unwrap_or_else(warn),
-        Some(Destination::Handler(handle)) => return send_reply(group, id, &handle(request)).unwrap_or_else(warn),
+        Some(Destination::Handler(handle)) => {
+            return send_reply(group, id, &handle(request)).unwrap_or_else(warn);
+        }
         Some(Destination::Task(task)) => return reply_later(group, id, task).unwrap_or_else(warn),
         None => return send(group, id, Body::Decline).unwrap_or_else(warn),
     };

@@ -48,12 +48,26 @@ fn main() -> Result<()> {
         daemon.handle().apply(&MgmtRequest { tid: 1, lun: 1, payload, ..MgmtRequest::new(mode, op) })?;
     }
 
-    let namespace =
-        Namespace { id: 1, guid: [6; 16], size_bytes: SIZE_BYTES, logical_bytes: 512, physical_bytes: 4096, is_read_only: false };
-    let hosts = [(host.to_ascii_lowercase(), Arc::new(HostAccess { secrets: None, namespaces: vec![namespace] }))];
-    let subsystem = Subsystem { target: TARGET.to_owned(), portals: addresses.clone(), addresses, hosts: hosts.into(), is_ready: true };
+    let namespace = Namespace {
+        id: 1,
+        guid: [6; 16],
+        size_bytes: SIZE_BYTES,
+        logical_bytes: 512,
+        physical_bytes: 4096,
+        is_read_only: false,
+    };
+    let hosts =
+        [(host.to_ascii_lowercase(), Arc::new(HostAccess { secrets: None, namespaces: vec![namespace] }))];
+    let subsystem = Subsystem {
+        target: TARGET.to_owned(),
+        portals: addresses.clone(),
+        addresses,
+        hosts: hosts.into(),
+        is_ready: true,
+    };
 
-    let config = NvmeConfig { subsystems: [(nvme::subsystem_of(TARGET), subsystem)].into(), ..NvmeConfig::default() };
+    let config =
+        NvmeConfig { subsystems: [(nvme::subsystem_of(TARGET), subsystem)].into(), ..NvmeConfig::default() };
     if let Some((address, error)) = daemon.handle().configure_nvme(config).pop() {
         bail!("cannot listen on {address}: {error}");
     }

@@ -69,7 +69,10 @@ impl HostAccess {
 
     #[inline]
     pub(crate) fn namespace(&self, id: u32) -> Option<&Namespace> {
-        self.namespaces.binary_search_by_key(&id, |namespace| namespace.id).ok().map(|at| &self.namespaces[at])
+        self.namespaces
+            .binary_search_by_key(&id, |namespace| namespace.id)
+            .ok()
+            .map(|at| &self.namespaces[at])
     }
 }
 
@@ -133,7 +136,14 @@ pub trait Directory {
 /// Completes reads and writes without a task. A command either succeeds in full, or is declined.
 pub trait FastPathUnits {
     /// Tries a READ of `len` bytes. `lend` allows a zero-copy loan of pages.
-    fn read(&mut self, queue: QueueId, namespace: u32, cdb: &[u8; 16], len: u32, lend: bool) -> Option<FastRead>;
+    fn read(
+        &mut self,
+        queue: QueueId,
+        namespace: u32,
+        cdb: &[u8; 16],
+        len: u32,
+        lend: bool,
+    ) -> Option<FastRead>;
     /// Tries a WRITE. Returns whether it has completed.
     fn write(&mut self, queue: QueueId, namespace: u32, cdb: &[u8; 16], data: &[u8]) -> bool;
 }

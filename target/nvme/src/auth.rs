@@ -25,7 +25,9 @@ const IDS_MAX: usize = 30;
 pub(crate) enum Failure {
     #[error("its secret is wrong")]
     WrongSecret,
-    #[error("it requires a secret of the controller, which is not supported; connect without --dhchap-ctrl-secret")]
+    #[error(
+        "it requires a secret of the controller, which is not supported; connect without --dhchap-ctrl-secret"
+    )]
     Mutual,
     #[error("it does not offer DH-HMAC-CHAP")]
     Protocol,
@@ -89,7 +91,9 @@ pub(crate) struct Message {
 
 /// Chooses the host's first usable hash function.
 fn negotiate(message: &[u8]) -> Result<Hash, Failure> {
-    let [_, _, _, _, _, _, channel, count, ref descriptors @ ..] = *message else { return Err(Failure::Payload) };
+    let [_, _, _, _, _, _, channel, count, ref descriptors @ ..] = *message else {
+        return Err(Failure::Payload);
+    };
     if channel != 0 {
         return Err(Failure::SecureChannel);
     }
@@ -104,7 +108,13 @@ fn negotiate(message: &[u8]) -> Result<Hash, Failure> {
 
 impl Authentication {
     /// Handles the data of Authentication Send.
-    pub fn accept(&mut self, message: &[u8], who: &ControllerIdentity, secrets: &[Key], entropy: &mut dyn Entropy) {
+    pub fn accept(
+        &mut self,
+        message: &[u8],
+        who: &ControllerIdentity,
+        secrets: &[Key],
+        entropy: &mut dyn Entropy,
+    ) {
         self.stage = match (message, std::mem::take(&mut self.stage)) {
             ([COMMON, 0x00, ..], _) => {
                 self.transaction = le16(message, 4);
@@ -113,13 +123,17 @@ impl Authentication {
                     |hash| {
                         let mut value = vec![0; hash.bytes()];
                         entropy.fill(&mut value);
-                        Stage::Negotiated(Challenge { hash, sequence: (entropy.next_u64() as u32).max(1), value })
+                        Stage::Negotiated(Challenge {
+                            hash,
+                            sequence: (entropy.next_u64() as u32).max(1),
+                            value,
+                        })
                     },
                 )
             }
-            ([DH_HMAC_CHAP, 0x02, ..], Stage::Challenged(challenge)) => {
-                Stage::Decided(self.verify(message, &challenge, who, secrets).map(|key| (challenge.hash, key)))
-            }
+            ([DH_HMAC_CHAP, 0x02, ..], Stage::Challenged(challenge)) => Stage::Decided(
+                self.verify(message, &challenge, who, secrets).map(|key| (challenge.hash, key)),
+            ),
             // Success2 and Failure2 need no answer.
             ([DH_HMAC_CHAP, 0x04, ..], Stage::Idle) | ([COMMON, 0xf0, ..], _) => Stage::Idle,
             _ => Stage::Decided(Err(Failure::Sequence)),
@@ -147,7 +161,8 @@ impl Authentication {
             b"\0",
             who.subsystem.as_bytes(),
         ];
-        let is_proved = |secret: &&Key| bool::from(hash.hmac(&secret.for_host(&who.host), &signed).ct_eq(response));
+        let is_proved =
+            |secret: &&Key| bool::from(hash.hmac(&secret.for_host(&who.host), &signed).ct_eq(response));
         let secret = secrets.iter().find(is_proved).ok_or(Failure::WrongSecret)?;
 
         if reply[8] == 0 { Ok(secret.clone()) } else { Err(Failure::Mutual) }

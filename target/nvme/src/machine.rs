@@ -99,14 +99,17 @@ impl QueueMachine {
 
     fn evict_unauthenticated(&mut self, cx: &mut Context<'_>) {
         let queues = self.queues.iter().map(|(_, queue)| queue).filter(|queue| queue.info().is_none());
-        let mut all = Vec::from_iter(queues.map(|queue| (queue.addresses.peer.ip(), queue.accepted_at, queue.id)));
+        let mut all =
+            Vec::from_iter(queues.map(|queue| (queue.addresses.peer.ip(), queue.accepted_at, queue.id)));
         if all.len() < self.config.unauthenticated_max {
             return;
         }
 
         all.sort_unstable_by_key(|&(address, accepted_at, _)| (address, accepted_at));
         if let Some(&[(.., oldest), ..]) = all.chunk_by(|a, b| a.0 == b.0).max_by_key(|same| same.len()) {
-            self.change(cx, oldest, |queue, env| queue.drop_because(env, "too many connections have not authenticated"));
+            self.change(cx, oldest, |queue, env| {
+                queue.drop_because(env, "too many connections have not authenticated")
+            });
         }
     }
 
@@ -202,7 +205,10 @@ impl QueueMachine {
             let stalled = queue.stalled_bytes(env.cx.now);
             if bytes > 0 && stalled > 0 {
                 bytes = bytes.saturating_sub(stalled);
-                queue.drop_because(env, "the host does not read its replies, and other hosts wait for their buffers");
+                queue.drop_because(
+                    env,
+                    "the host does not read its replies, and other hosts wait for their buffers",
+                );
             }
         });
     }

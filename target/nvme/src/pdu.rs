@@ -116,7 +116,13 @@ pub(crate) fn parse(bytes: &[u8], format: Format) -> Result<Option<Header>, Viol
 }
 
 #[inline]
-fn data_len(total: usize, flags: u8, offset: usize, header_len: usize, format: Format) -> Result<u32, Violation> {
+fn data_len(
+    total: usize,
+    flags: u8,
+    offset: usize,
+    header_len: usize,
+    format: Format,
+) -> Result<u32, Violation> {
     if (flags & DATA_DIGEST_FLAG != 0) != format.has_data_digest {
         return Err(Violation::HeaderField(1));
     }

@@ -6,7 +6,9 @@ use block::{Buf, Bufs, PageLoan, TxBatch};
 
 use crate::entry::Page;
 use crate::limits::TRANSFER_BYTES_MAX;
-use crate::pdu::{DATA_DIGEST_FLAG, DIGEST_BYTES, Format, HEADER_DIGEST_FLAG, INITIALIZATION_BYTES, Violation};
+use crate::pdu::{
+    DATA_DIGEST_FLAG, DIGEST_BYTES, Format, HEADER_DIGEST_FLAG, INITIALIZATION_BYTES, Violation,
+};
 use crate::status::Status;
 
 /// The segments and bytes after which the next reply starts another batch. One reply adds few segments.
@@ -119,7 +121,8 @@ impl Tx {
         let (mut offset, mut total) = (0, len);
 
         if data_len > 0 {
-            offset = if alignment == 0 { len } else { len.next_multiple_of(4 * (usize::from(alignment) + 1)) };
+            offset =
+                if alignment == 0 { len } else { len.next_multiple_of(4 * (usize::from(alignment) + 1)) };
             total = offset + data_len + if has_data_digest { DIGEST_BYTES } else { 0 };
             flags |= if has_data_digest { DATA_DIGEST_FLAG } else { 0 };
         }

@@ -166,7 +166,8 @@ impl Queue {
     }
 
     fn encode(&self, kind: u8, fields: &[u8], data: &[u8]) -> Vec<u8> {
-        let digest = |bytes: &[u8]| crc32c::crc32c(bytes).to_le_bytes()[..4 * usize::from(self.has_digests)].to_vec();
+        let digest =
+            |bytes: &[u8]| crc32c::crc32c(bytes).to_le_bytes()[..4 * usize::from(self.has_digests)].to_vec();
         let offset = 8 + fields.len() + digest(&[]).len();
         let data = if data.is_empty() { Vec::new() } else { [data, &digest(data)].concat() };
         let flags = u8::from(self.has_digests) * if data.is_empty() { 1 } else { 3 };
@@ -220,7 +221,8 @@ impl Queue {
         pdu.resize(number(&pdu, 4, 4) as usize, 0);
         self.stream.read_exact(&mut pdu[8..])?;
 
-        let has_digest = |from: usize, to: usize| number(&pdu, to, 4) == u64::from(crc32c::crc32c(&pdu[from..to]));
+        let has_digest =
+            |from: usize, to: usize| number(&pdu, to, 4) == u64::from(crc32c::crc32c(&pdu[from..to]));
         ensure!(pdu[0] != 3, "fatal transport error {}", number(&pdu, 8, 2));
         ensure!(!self.has_digests || has_digest(0, 24), "wrong header digest");
 
@@ -230,7 +232,10 @@ impl Queue {
                 let data = self.received.remove(&id).unwrap_or_default();
                 let result = number(&pdu, 8, 8);
 
-                self.completed.insert(id, Completion { status: status & 0x7ff, may_retry: status & 0x4000 == 0, result, data });
+                self.completed.insert(
+                    id,
+                    Completion { status: status & 0x7ff, may_retry: status & 0x4000 == 0, result, data },
+                );
             }
             7 => {
                 let (start, end) = (usize::from(pdu[3]), usize::from(pdu[3]) + number(&pdu, 16, 4) as usize);
@@ -241,7 +246,8 @@ impl Queue {
             9 => {
                 let data = self.unsent.remove(&(number(&pdu, 8, 2) as u16)).context("R2T without data")?;
                 for (offset, part) in (0_u32..).step_by(100_000).zip(data.chunks(100_000)) {
-                    let fields = [&pdu[8..12], &offset.to_le_bytes(), &(part.len() as u32).to_le_bytes(), &[0; 4]];
+                    let fields =
+                        [&pdu[8..12], &offset.to_le_bytes(), &(part.len() as u32).to_le_bytes(), &[0; 4]];
                     self.stream.write_all(&self.encode(6, &fields.concat(), part))?;
                 }
             }
@@ -259,14 +265,21 @@ impl Queue {
         data[256..][..host.subsystem.len()].copy_from_slice(host.subsystem.as_bytes());
         data[512..][..host.name.len()].copy_from_slice(host.name.as_bytes());
 
-        self.run(Command::fabrics(0x01).set(42, number.to_le_bytes()).set(44, [127]).dword(12, host.keep_alive_ms).sending(&data))
+        self.run(
+            Command::fabrics(0x01)
+                .set(42, number.to_le_bytes())
+                .set(44, [127])
+                .dword(12, host.keep_alive_ms)
+                .sending(&data),
+        )
     }
 
     /// Runs a DH-HMAC-CHAP transaction. Returns whether the controller has accepted the host's secret.
     pub fn authenticate(&mut self, host: &Host) -> Result<bool> {
         let key = Key::parse(host.secret.as_deref().context("the host has no secret")?)?;
         let mut exchange = |message: &[u8]| {
-            let command = |kind, len: usize| Command::fabrics(kind).set(41, [1, 1, 0xe9]).dword(11, len as u32);
+            let command =
+                |kind, len: usize| Command::fabrics(kind).set(41, [1, 1, 0xe9]).dword(11, len as u32);
             self.run(command(0x05, message.len()).sending(message))?.ok()?;
 
             anyhow::Ok(self.run(command(0x06, 4096).reading(4096))?.ok()?.data)
@@ -328,7 +341,11 @@ impl Host {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end_matches([' ', '\0']).to_owned();
 
         let entries = log.chunks(1024).skip(1).take(number(&log, 8, 8) as usize);
-        Ok(entries.map(|entry| (text(&entry[256..512]), format!("{}:{}", text(&entry[512..768]), text(&entry[32..64])))).collect())
+        Ok(entries
+            .map(|entry| {
+                (text(&entry[256..512]), format!("{}:{}", text(&entry[512..768]), text(&entry[32..64])))
+            })
+            .collect())
     }
 }
 

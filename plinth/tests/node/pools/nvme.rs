@@ -67,7 +67,10 @@ fn listener_exists_only_while_a_host_has_an_nqn() {
 
     let host = site.create_host("n", "");
     let portal = site.address.to_string();
-    assert_eq!(site.pool.run("pool show tank")["nvme"], json!({ "subsystem": host.subsystem, "portals": [portal] }));
+    assert_eq!(
+        site.pool.run("pool show tank")["nvme"],
+        json!({ "subsystem": host.subsystem, "portals": [portal] })
+    );
     assert_eq!(host.discover().unwrap(), [(host.subsystem.clone(), portal)]);
     assert_eq!(Host { name: "nqn.2001-04.com.example:other".into(), ..host }.discover().unwrap(), []);
 
@@ -87,7 +90,8 @@ fn commands_of_all_sizes_work_on_all_queues_and_survive_a_crash() {
             assert!(read(&mut controller, 8, len) == pattern(len), "{len} bytes, digests {has_digests}");
         }
 
-        let writes = (0..100).map(|slot| controller.io[0].submit(Command::write(1, slot << 11, &pattern(256 << 10))).unwrap());
+        let writes = (0..100)
+            .map(|slot| controller.io[0].submit(Command::write(1, slot << 11, &pattern(256 << 10))).unwrap());
         for id in Vec::from_iter(writes) {
             controller.io[0].wait(id).unwrap().ok().unwrap();
         }
@@ -95,8 +99,10 @@ fn commands_of_all_sizes_work_on_all_queues_and_survive_a_crash() {
 
     let mut controller = host.connect(1).unwrap();
     let compare = |data: &[u8]| Command::on_blocks(COMPARE, 1, 0, 512).sending(data);
-    let ranges = [[0, 1 << 20, 2048, 0], [0, 1 << 19, 1 << 20 | 4096, 0]].map(|range| range.map(u32::to_le_bytes));
-    let deallocate = Command::new(0x09, 1).dword(10, 1).dword(11, 4).sending(ranges.as_flattened().as_flattened());
+    let ranges =
+        [[0, 1 << 20, 2048, 0], [0, 1 << 19, 1 << 20 | 4096, 0]].map(|range| range.map(u32::to_le_bytes));
+    let deallocate =
+        Command::new(0x09, 1).dword(10, 1).dword(11, 4).sending(ranges.as_flattened().as_flattened());
     let commands = [
         compare(&pattern(256 << 10)),
         compare(&vec![0; 256 << 10]),
@@ -109,7 +115,10 @@ fn commands_of_all_sizes_work_on_all_queues_and_survive_a_crash() {
         Command::new(0x42, 1),
         Command::new(0x00, 1),
     ];
-    assert_eq!(commands.map(|command| status(&mut controller, command)), [0, 0x285, 0, 0, 0x80, 0x0b, 0x0f, 2, 1, 0]);
+    assert_eq!(
+        commands.map(|command| status(&mut controller, command)),
+        [0, 0x285, 0, 0, 0x80, 0x0b, 0x0f, 2, 1, 0]
+    );
 
     site.pool.rig.stop_with_signal("KILL");
     site.pool.rig.start(&["--nvme-port", &site.address.port().to_string()]);
@@ -128,7 +137,8 @@ fn fused_compare_and_write_is_one_operation() {
         let ids = [first, second].map(|command| controller.io[0].submit(command).unwrap());
         ids.map(|id| controller.io[0].wait(id).unwrap().status)
     };
-    let compare = |value, len| Command::on_blocks(COMPARE, 1, 0, len / 512).sending(&vec![value; len]).set(1, [0x41]);
+    let compare =
+        |value, len| Command::on_blocks(COMPARE, 1, 0, len / 512).sending(&vec![value; len]).set(1, [0x41]);
     let write = |value, len| Command::write(1, 0, &vec![value; len]).set(1, [0x42]);
 
     assert_eq!(pair(compare(0, 512), write(1, 512)), [0, 0]);
@@ -157,7 +167,10 @@ fn reservation_belongs_to_a_host_on_all_of_its_paths() {
     assert_eq!(status(&mut a, Command::reservation(REGISTER, 1, 0, &[0, 0xa])), 0);
     assert_eq!(status(&mut a, Command::reservation(REGISTER, 1, 0, &[0, 0xc])), RESERVATION_CONFLICT);
     assert_eq!(status(&mut a, Command::reservation(ACQUIRE, 1, 1 << 8, &[0xa, 0])), 0);
-    assert_eq!([&mut other_path, &mut b].map(|path| path.io[1].run(write()).unwrap().status), [0, RESERVATION_CONFLICT]);
+    assert_eq!(
+        [&mut other_path, &mut b].map(|path| path.io[1].run(write()).unwrap().status),
+        [0, RESERVATION_CONFLICT]
+    );
     assert_eq!(status(&mut b, Command::reservation(REGISTER, 1, 1 | 8, &[0, 0])), RESERVATION_CONFLICT);
 
     // Preempt and Abort, to Exclusive Access.
@@ -165,8 +178,13 @@ fn reservation_belongs_to_a_host_on_all_of_its_paths() {
     assert_eq!(status(&mut b, Command::reservation(ACQUIRE, 1, 2 | 2 << 8, &[0xb, 0xa])), 0);
     assert_eq!([&mut other_path, &mut b].map(|path| status(path, write())), [RESERVATION_CONFLICT, 0]);
 
-    let report = a.run(Command::new(0x0e, 1).dword(10, 63).dword(11, 1).reading(256)).unwrap().ok().unwrap().data;
-    assert_eq!((report[4], number(&report, 5, 2), report[9]), (2, 1, 1), "type, registrants, and persistence");
+    let report =
+        a.run(Command::new(0x0e, 1).dword(10, 63).dword(11, 1).reading(256)).unwrap().ok().unwrap().data;
+    assert_eq!(
+        (report[4], number(&report, 5, 2), report[9]),
+        (2, 1, 1),
+        "type, registrants, and persistence"
+    );
     assert_eq!((report[66], number(&report, 72, 8), &report[80..96]), (1, 0xb, &[0x1d; 16][..]));
 
     assert_eq!(status(&mut b, Command::reservation(0x15, 1, 1, &[0xb])), 0);
@@ -180,13 +198,22 @@ fn host_gets_nothing_without_its_secret_or_a_mapping() {
     let unmapped = site.create_host("m", "");
 
     let mut controller = unmapped.connect(1).unwrap();
-    assert_eq!((controller.namespaces().unwrap(), status(&mut controller, Command::read(1, 0, 512))), (vec![], 0x0b));
+    assert_eq!(
+        (controller.namespaces().unwrap(), status(&mut controller, Command::read(1, 0, 512))),
+        (vec![], 0x0b)
+    );
 
-    for stranger in [Host { name: "nqn.2001-04.com.example:x".into(), ..host.clone() }, Host { subsystem: "nqn.x".into(), ..host.clone() }] {
+    for stranger in [
+        Host { name: "nqn.2001-04.com.example:x".into(), ..host.clone() },
+        Host { subsystem: "nqn.x".into(), ..host.clone() },
+    ] {
         let refusal = Queue::open(site.address, false).unwrap().connect(&stranger, 0, u16::MAX).unwrap();
         assert_eq!((refusal.status, refusal.may_retry), (0x184, true));
     }
-    assert_eq!(Queue::open(site.address, false).unwrap().connect(&unmapped, 2, victim.id).unwrap().status, 0x182);
+    assert_eq!(
+        Queue::open(site.address, false).unwrap().connect(&unmapped, 2, victim.id).unwrap().status,
+        0x182
+    );
 
     // An impostor can neither use nor end the victim's controller.
     let impostor = Host { secret: unmapped.secret, ..host };
@@ -237,7 +264,8 @@ fn host_is_told_of_new_resized_and_removed_volumes() {
         assert_eq!(controller.next_notice().unwrap(), 0x04, "{line}");
         let id = number(&controller.admin.run(Command::log(0x04, 4096)).unwrap().data, 0, 8) as u32;
         let namespace = controller.admin.run(Command::identify(0, id)).unwrap().data;
-        let last_block = controller.run(Command::read(id, number(&namespace, 0, 8).saturating_sub(1), 512)).unwrap();
+        let last_block =
+            controller.run(Command::read(id, number(&namespace, 0, 8).saturating_sub(1), 512)).unwrap();
 
         (id, number(&namespace, 0, 8) >> 11, last_block.status, base::hex::encode(&namespace[104..120]))
     };
@@ -275,10 +303,17 @@ fn volume_has_one_transport_and_can_switch_while_unmapped() {
     site.pool.run("volume create tank/db --size 1G --host b");
     assert!(site.pool.write("b", 1, 7));
 
-    site.pool.refuses("volume map tank/db --host web", "through iSCSI to host b and through NVMe/TCP to host n");
+    site.pool
+        .refuses("volume map tank/db --host web", "through iSCSI to host b and through NVMe/TCP to host n");
     site.pool.refuses("host update b --add-nqn nqn.2001-04.com.example:b", "both iSCSI names and NQNs");
-    site.pool.refuses("host update a --add-nqn nqn.x --remove-initiator iqn.2001-04.com.example:a", "--chap generates one");
-    site.pool.refuses("host update b --add-nqn nqn.x --remove-initiator iqn.2001-04.com.example:b", "while it has volume db");
+    site.pool.refuses(
+        "host update a --add-nqn nqn.x --remove-initiator iqn.2001-04.com.example:a",
+        "--chap generates one",
+    );
+    site.pool.refuses(
+        "host update b --add-nqn nqn.x --remove-initiator iqn.2001-04.com.example:b",
+        "while it has volume db",
+    );
 
     site.pool.run("volume unmap tank/db --host b");
     assert_eq!(site.pool.run("volume map tank/db --host web")["nvme"]["subsystem"], host.subsystem);
@@ -286,8 +321,16 @@ fn volume_has_one_transport_and_can_switch_while_unmapped() {
     assert_eq!(read(&mut host.connect(1).unwrap(), 0, 4096), [7; 4096]);
 
     // An iSCSI initiator that calls itself by the NQN would be a second transport.
-    let url = format!("iscsi://n%{}@127.0.0.1:{}/{}/1", host.secret.unwrap(), site.pool.rig.port, site.pool.target);
-    assert!(!site.pool.rig.try_run(&["iscsi", "read", "--initiator", &host.name, &url, "--length", "512"]).status.success());
+    let url =
+        format!("iscsi://n%{}@127.0.0.1:{}/{}/1", host.secret.unwrap(), site.pool.rig.port, site.pool.target);
+    assert!(
+        !site
+            .pool
+            .rig
+            .try_run(&["iscsi", "read", "--initiator", &host.name, &url, "--length", "512"])
+            .status
+            .success()
+    );
 }
 
 #[test]
@@ -307,7 +350,10 @@ fn damaged_or_oversized_input_is_refused() {
         let (id, mut capsule) = queue.capsule(Command::write(1, 0, &[1; 512]));
         capsule[at] ^= 0x40;
         queue.stream.write_all(&capsule).unwrap();
-        queue.wait(id).map(|completion| (completion.status, completion.may_retry)).map_err(|error| error.to_string())
+        queue
+            .wait(id)
+            .map(|completion| (completion.status, completion.may_retry))
+            .map_err(|error| error.to_string())
     };
 
     assert_eq!(damaged(&mut controller.io[0], 100), Ok((0x22, true)));

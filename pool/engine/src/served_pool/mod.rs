@@ -85,8 +85,13 @@ impl ServedPool {
     ) -> PoolResult<ServedPool> {
         let config = worker.config();
         let mut members = Members::open(host, worker, first)?;
-        let mut target =
-            TargetFrontend::create(Arc::clone(host), Arc::clone(router), Arc::clone(nvme), config.clone(), worker.keeper())?;
+        let mut target = TargetFrontend::create(
+            Arc::clone(host),
+            Arc::clone(router),
+            Arc::clone(nvme),
+            config.clone(),
+            worker.keeper(),
+        )?;
 
         // Another host may see the same disk, and must be able to find out that it is in use.
         let is_local_disk =
@@ -266,7 +271,12 @@ impl ServedPool {
         let luns = Vec::from_iter(self.target.lun_activity()?);
 
         let volumes = self.target.volume_activity(&luns);
-        let hosts = self.watch.observe_hosts(self.pool.catalog(), &sessions, &self.target.nvme_paths(), luns.iter().map(|(_, lun)| lun));
+        let hosts = self.watch.observe_hosts(
+            self.pool.catalog(),
+            &sessions,
+            &self.target.nvme_paths(),
+            luns.iter().map(|(_, lun)| lun),
+        );
         Ok(PoolActivity { node: node_name(), disk, peer, volumes, hosts })
     }
 
@@ -389,8 +399,12 @@ impl ServedPool {
                 base::invariant::require(None, "an unconditional command has no preconditions")?
             }
             Command::Query(Query::Pool) => {
-                let mut details =
-                    PoolDetails { node: node_name(), portals: self.target.target()?.1, nvme: self.target.nvme()?, ..self.details() };
+                let mut details = PoolDetails {
+                    node: node_name(),
+                    portals: self.target.target()?.1,
+                    nvme: self.target.nvme()?,
+                    ..self.details()
+                };
                 details.problems.extend(self.worker.stall(&health::verdict(), &details));
                 details.problems.extend(self.target.address_problems());
 

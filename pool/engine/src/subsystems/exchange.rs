@@ -78,7 +78,10 @@ impl PoolKnowledge {
     }
 
     pub fn standbys(&self) -> BTreeMap<String, NodeReport> {
-        let running = self.others.iter().filter(|(_, (_, time))| time.is_some_and(|time| time.elapsed() < REPORT_LIFETIME));
+        let running = self
+            .others
+            .iter()
+            .filter(|(_, (_, time))| time.is_some_and(|time| time.elapsed() < REPORT_LIFETIME));
 
         running.map(|(node, (report, _))| (node.clone(), report.clone())).collect()
     }
@@ -104,7 +107,8 @@ impl PoolKnowledge {
 
     pub fn answer(&mut self, own_node: String, request: Request) -> PoolResult<Reply> {
         if request.version != VERSION {
-            return Err(ErrorKind::Refused.error(format!("version {} of the NVMe report is unknown", request.version)));
+            return Err(ErrorKind::Refused
+                .error(format!("version {} of the NVMe report is unknown", request.version)));
         }
 
         let table = self.table.clone().filter(|_| self.is_served);

@@ -101,7 +101,13 @@ fn unavailable(what: &str, error: impl std::fmt::Display) -> pool_catalog::PoolE
 
 impl NvmeService {
     pub fn new(owner: Weak<dyn PoolOwner>, router: Arc<Router>) -> NvmeService {
-        NvmeService { owner, router, published: Mutex::default(), pools: Mutex::default(), wake: Mutex::default() }
+        NvmeService {
+            owner,
+            router,
+            published: Mutex::default(),
+            pools: Mutex::default(),
+            wake: Mutex::default(),
+        }
     }
 
     fn owner(&self) -> PoolResult<Arc<dyn PoolOwner>> {
@@ -162,7 +168,11 @@ impl NvmeService {
     pub fn portals(&self, target: &str) -> Vec<SocketAddr> {
         let pools = lock(&self.pools);
 
-        pools.get(target).filter(|pool| !pool.own.portals.is_empty()).map(PoolKnowledge::portals).unwrap_or_default()
+        pools
+            .get(target)
+            .filter(|pool| !pool.own.portals.is_empty())
+            .map(PoolKnowledge::portals)
+            .unwrap_or_default()
     }
 
     pub fn own_portals(&self, target: &str) -> Vec<SocketAddr> {
@@ -176,7 +186,8 @@ impl NvmeService {
 
     pub fn problems(&self, target: &str) -> Vec<String> {
         let own = lock(&self.pools).get(target).map(|pool| ("its node".to_owned(), pool.own.clone()));
-        let standbys = self.standbys(target).into_iter().map(|(node, report)| (format!("node {node}"), report));
+        let standbys =
+            self.standbys(target).into_iter().map(|(node, report)| (format!("node {node}"), report));
         let describe = |(node, report): (String, NodeReport)| {
             report.failures.into_iter().map(move |failure| {
                 format!(
@@ -221,7 +232,8 @@ impl NvmeService {
 
         for config in owner.configs()?.iter().filter(|config| config.definition.kind.is_clustered()) {
             let target = &config.definition.target;
-            let is_standby = |pool: &&PoolKnowledge| !pool.is_served && !pool.own.portals.is_empty() && is_due(pool);
+            let is_standby =
+                |pool: &&PoolKnowledge| !pool.is_served && !pool.own.portals.is_empty() && is_due(pool);
             let requests = lock(&self.pools).get(target).filter(is_standby).map(|pool| pool.requests(&node));
 
             for request in requests.into_iter().flatten() {
@@ -243,7 +255,9 @@ impl NvmeService {
         let owner = self.owner()?;
         let host = owner.pool_host()?;
         let mut published = lock(&self.published);
-        let Some(snapshot) = host.access_store().last_known()?.filter(|_| !published.is_stopped) else { return Ok(false) };
+        let Some(snapshot) = host.access_store().last_known()?.filter(|_| !published.is_stopped) else {
+            return Ok(false);
+        };
 
         let is_in_use = snapshot.directory.pools().values().any(|pool| has_nqn(pool.records()));
         if !is_in_use && !published.has_subsystems {
@@ -252,7 +266,9 @@ impl NvmeService {
 
         let nodes = Nodes::of(&*host)?;
         let configs = owner.configs()?;
-        lock(&self.pools).retain(|target, pool| pool.is_served || configs.iter().any(|config| config.definition.target == *target));
+        lock(&self.pools).retain(|target, pool| {
+            pool.is_served || configs.iter().any(|config| config.definition.target == *target)
+        });
 
         let mut old_hosts = std::mem::take(&mut published.hosts);
         let mut offered = Vec::new();
@@ -267,7 +283,8 @@ impl NvmeService {
             let table = lock(&self.pools).get(&pool.target).and_then(|known| known.table.clone());
 
             // A witness has no replica. A node that has had one keeps its hosts' paths while the replica is down.
-            let can_serve = pool.kind != PoolKind::Replicated || table.is_some() || host.device(&pool.device).is_some();
+            let can_serve =
+                pool.kind != PoolKind::Replicated || table.is_some() || host.device(&pool.device).is_some();
             let Some(records) = records.filter(|records| can_serve && has_nqn(records)) else { continue };
 
             let stamp = table.as_ref().map(|(stamp, _)| *stamp);
@@ -284,7 +301,9 @@ impl NvmeService {
 
         if !offered.is_empty() {
             published.has_subsystems = true;
-            Arc::clone(&host).start_target_engine().map_err(|e| ErrorKind::Refused.error(format!("{e:#}")))?;
+            Arc::clone(&host)
+                .start_target_engine()
+                .map_err(|e| ErrorKind::Refused.error(format!("{e:#}")))?;
         }
         if let Some(engine) = host.target_engine() {
             self.configure(&*host, &engine, &nodes, &offered, &published)?;
@@ -324,10 +343,16 @@ impl NvmeService {
             }
         }
 
-        for (pool_config, hosts) in offered.iter().filter_map(|pool| Some((pool, published.hosts.get(&pool.definition.target)?))) {
+        for (pool_config, hosts) in
+            offered.iter().filter_map(|pool| Some((pool, published.hosts.get(&pool.definition.target)?)))
+        {
             let target = pool_config.definition.target.clone();
             let portals = Vec::from_iter(pool_config.portals.iter().map(|portal| portal.address.ip()));
-            let fixed = if portals.is_empty() { common.clone() } else { addresses::fixed_addresses(&portals, &own, &floating) };
+            let fixed = if portals.is_empty() {
+                common.clone()
+            } else {
+                addresses::fixed_addresses(&portals, &own, &floating)
+            };
             let earlier = if pool_config.accepts_node_addresses { &common[..] } else { &[] };
 
             let pool = pools.entry(target.clone()).or_default();
@@ -344,10 +369,14 @@ impl NvmeService {
         }
         drop(pools);
 
-        let failures = Vec::from_iter(engine.configure_nvme(config).iter().map(|(address, error)| format!("{address}: {error}")));
+        let failures = Vec::from_iter(
+            engine.configure_nvme(config).iter().map(|(address, error)| format!("{address}: {error}")),
+        );
         let controllers = engine.nvme_controllers();
 
-        for (target, pool) in lock(&self.pools).iter_mut().filter(|(target, _)| published.hosts.contains_key(*target)) {
+        for (target, pool) in
+            lock(&self.pools).iter_mut().filter(|(target, _)| published.hosts.contains_key(*target))
+        {
             let subsystem = nvme::subsystem_of(target);
             pool.own.failures.clone_from(&failures);
             pool.own.paths.clear();

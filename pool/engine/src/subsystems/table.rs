@@ -28,10 +28,14 @@ pub(crate) struct NamespaceTable {
 impl NamespaceTable {
     /// Selects from a pool's exports, each with its size.
     pub fn of<'a>(exports: impl Iterator<Item = (&'a ExportedVolume, u64)>) -> NamespaceTable {
-        let mut exports = Vec::from_iter(exports.filter(|(volume, _)| volume.initiators.keys().any(|name| nvme::is_nqn(name))));
+        let mut exports = Vec::from_iter(
+            exports.filter(|(volume, _)| volume.initiators.keys().any(|name| nvme::is_nqn(name))),
+        );
         exports.sort_unstable_by_key(|(volume, _)| &volume.wwn);
 
-        let hosts = Vec::from_iter(BTreeSet::from_iter(exports.iter().flat_map(|(volume, _)| volume.initiators.keys())));
+        let hosts = Vec::from_iter(BTreeSet::from_iter(
+            exports.iter().flat_map(|(volume, _)| volume.initiators.keys()),
+        ));
         let describe = |&(volume, size_bytes): &(&ExportedVolume, u64)| Volume {
             wwn: volume.identity.as_ref().map_or(&volume.wwn, |identity| &identity.wwn).clone(),
             size_bytes,
@@ -40,11 +44,16 @@ impl NamespaceTable {
             mappings: volume
                 .initiators
                 .iter()
-                .map(|(name, access)| (hosts.partition_point(|other| *other < name), access.lun, access.is_read_only))
+                .map(|(name, access)| {
+                    (hosts.partition_point(|other| *other < name), access.lun, access.is_read_only)
+                })
                 .collect(),
         };
 
-        NamespaceTable { volumes: exports.iter().map(describe).collect(), hosts: hosts.into_iter().cloned().collect() }
+        NamespaceTable {
+            volumes: exports.iter().map(describe).collect(),
+            hosts: hosts.into_iter().cloned().collect(),
+        }
     }
 
     /// What each NQN in `records` may use.
@@ -56,8 +65,18 @@ impl NamespaceTable {
             let Some(guid) = target_config::initiator_access::naa(&volume.wwn) else { continue };
 
             for &(host, id, is_read_only) in &volume.mappings {
-                let namespace = Namespace { id: id.into(), guid, size_bytes, logical_bytes, physical_bytes, is_read_only };
-                self.hosts.get(host).into_iter().for_each(|host| namespaces.entry(host).or_default().push(namespace));
+                let namespace = Namespace {
+                    id: id.into(),
+                    guid,
+                    size_bytes,
+                    logical_bytes,
+                    physical_bytes,
+                    is_read_only,
+                };
+                self.hosts
+                    .get(host)
+                    .into_iter()
+                    .for_each(|host| namespaces.entry(host).or_default().push(namespace));
             }
         }
 

@@ -155,8 +155,10 @@ impl PoolWatch {
         (nvme_portals, standbys): &(Vec<SocketAddr>, Standbys),
         luns: impl Iterator<Item = &'a LunActivity>,
     ) -> BTreeMap<String, HostActivity> {
-        let nvme_portals = Vec::from_iter(nvme_portals.iter().map(SocketAddr::ip).filter(|ip| !self.portals.contains(ip)));
-        let portals = Portals { iscsi: &self.portals, nvme: if self.portals.is_empty() { &[] } else { &nvme_portals } };
+        let nvme_portals =
+            Vec::from_iter(nvme_portals.iter().map(SocketAddr::ip).filter(|ip| !self.portals.contains(ip)));
+        let portals =
+            Portals { iscsi: &self.portals, nvme: if self.portals.is_empty() { &[] } else { &nvme_portals } };
 
         self.paths.update(reactor::clock::now(), connected(catalog, sessions, standbys), portals);
         self.traffic.update(catalog, luns);

@@ -65,7 +65,8 @@ impl InitiatorPaths {
 
     /// Unlike a floating address, a path that is missing now would also be missing after a failover.
     fn nvme_finding(&self, host: &str, portals: &[IpAddr]) -> Option<String> {
-        let uses_family = |portal: &&IpAddr| self.current.iter().any(|path| path.portal.is_ipv4() == portal.is_ipv4());
+        let uses_family =
+            |portal: &&IpAddr| self.current.iter().any(|path| path.portal.is_ipv4() == portal.is_ipv4());
         let is_missing = |portal: &&IpAddr| self.current.iter().all(|path| path.portal != **portal);
         let missing = list(portals.iter().filter(uses_family).filter(is_missing).map(IpAddr::to_string));
 
@@ -160,7 +161,11 @@ mod tests {
             for _ in 0..seconds / 10 {
                 let entry = (("db".to_owned(), initiator.to_owned()), paths.iter().map(path).collect());
                 now = now + Duration::from_secs(10);
-                hosts.update(now, Connected::from_iter((!paths.is_empty()).then_some(entry)), Portals { iscsi: &portals, nvme: &portals });
+                hosts.update(
+                    now,
+                    Connected::from_iter((!paths.is_empty()).then_some(entry)),
+                    Portals { iscsi: &portals, nvme: &portals },
+                );
                 seen.extend(hosts.problems().into_iter().cloned());
             }
         }

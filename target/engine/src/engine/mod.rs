@@ -50,6 +50,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use self::nvme::{NvmeConfig, Subsystem};
 pub use admission::Admission;
 pub use backend::EngineBackend;
 use base::Root;
@@ -58,7 +59,6 @@ pub(crate) use closing::PendingCloses;
 pub use device_holders::{DeviceHolders, HolderState};
 pub use keepers::{Keeper, Keepers, KeepingPool, KeptCallback, KeptState};
 pub use login_gates::{LoginGate, LoginGates};
-pub use self::nvme::{NvmeConfig, Subsystem};
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 pub use service_targets::{ServiceCluster, ServiceTargets};
 use shared::EngineShared;

@@ -52,7 +52,8 @@ impl NvmeDirectory {
     }
 
     fn has_lease_for(&self, target: &TargetSnapshot) -> bool {
-        target.service.as_ref().is_none_or(|service| !service.is_clustered()) || self.0.config.services.has_lease()
+        target.service.as_ref().is_none_or(|service| !service.is_clustered())
+            || self.0.config.services.has_lease()
     }
 }
 
@@ -77,8 +78,10 @@ impl Directory for NvmeDirectory {
         };
 
         let mut entries = Vec::new();
-        for (name, subsystem) in config.subsystems.iter().filter(|(_, own)| own.access(host, local).is_some()) {
-            entries.extend(subsystem.portals.iter().filter_map(reachable).map(|portal| (name.clone(), portal)));
+        for (name, subsystem) in config.subsystems.iter().filter(|(_, own)| own.access(host, local).is_some())
+        {
+            entries
+                .extend(subsystem.portals.iter().filter_map(reachable).map(|portal| (name.clone(), portal)));
         }
 
         DiscoveryLog { generation, entries }
@@ -91,7 +94,8 @@ impl Directory for NvmeDirectory {
         let admits = |target: &Arc<TargetSnapshot>| {
             target.ready
                 && target.acl.admits(host, addresses.peer.ip())
-                && (target.auth_for_initiator(host).is_open() || Self::account(target, host, secret).is_some())
+                && (target.auth_for_initiator(host).is_open()
+                    || Self::account(target, host, secret).is_some())
         };
         let Some(target) = self.target(controller).filter(admits) else { return PathState::Standby };
 
@@ -129,14 +133,22 @@ impl Directory for NvmeDirectory {
     fn record_login(&mut self, controller: &Controller) {
         if let Some(target) = self.target_name(controller) {
             let identity = &controller.identity;
-            self.0.config.services.device_holders.record_login(&target, &identity.host, session_path(identity));
+            self.0.config.services.device_holders.record_login(
+                &target,
+                &identity.host,
+                session_path(identity),
+            );
         }
     }
 
     fn record_logout(&mut self, controller: &Controller) {
         if let Some(target) = self.target_name(controller) {
             let identity = &controller.identity;
-            self.0.config.services.device_holders.record_logout(&target, &identity.host, session_path(identity));
+            self.0.config.services.device_holders.record_logout(
+                &target,
+                &identity.host,
+                session_path(identity),
+            );
         }
     }
 }

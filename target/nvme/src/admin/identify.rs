@@ -24,10 +24,18 @@ pub(super) const IO_NOTICES: u32 = Notice::Namespaces.bit() | Notice::Ana.bit();
 const WRITE_ZEROES_ORDER: u8 = 12;
 
 /// `access` is `None` for a discovery controller.
-pub(super) fn identify(entry: &Entry, controller: &Controller, access: Option<&HostAccess>) -> Result<Page, Status> {
+pub(super) fn identify(
+    entry: &Entry,
+    controller: &Controller,
+    access: Option<&HostAccess>,
+) -> Result<Page, Status> {
     let structure = entry.dword(10) as u8;
     let Some(access) = access else {
-        return if structure == 1 { Ok(discovery_controller(controller)) } else { Err(Status::INVALID_FIELD) };
+        return if structure == 1 {
+            Ok(discovery_controller(controller))
+        } else {
+            Err(Status::INVALID_FIELD)
+        };
     };
 
     let id = entry.namespace();
@@ -55,7 +63,8 @@ pub(super) fn identify(entry: &Entry, controller: &Controller, access: Option<&H
         }
         5 if is_nvm_command_set => drop(namespace()?),
         6 if is_nvm_command_set => {
-            page.set(1, [WRITE_ZEROES_ORDER, 0, u8::MAX]).set(4, (DEALLOCATE_BLOCKS_MAX as u32).to_le_bytes());
+            page.set(1, [WRITE_ZEROES_ORDER, 0, u8::MAX])
+                .set(4, (DEALLOCATE_BLOCKS_MAX as u32).to_le_bytes());
         }
         _ => return Err(Status::INVALID_FIELD),
     }
@@ -114,7 +123,8 @@ fn io_controller(controller: &Controller) -> Page {
 
 fn describe_namespace(page: &mut Page, namespace: &Namespace) {
     let blocks = (namespace.size_bytes / u64::from(namespace.logical_bytes)).to_le_bytes();
-    let granularity = ((namespace.physical_bytes / namespace.logical_bytes).saturating_sub(1) as u16).to_le_bytes();
+    let granularity =
+        ((namespace.physical_bytes / namespace.logical_bytes).saturating_sub(1) as u16).to_le_bytes();
 
     page.set(0, [blocks; 3].as_flattened()) // NSZE, NCAP, NUSE
         .set(24, [0x10]) // NSFEAT: the granularities are valid

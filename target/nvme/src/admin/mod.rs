@@ -23,7 +23,8 @@ const SET_FEATURES: u8 = 0x09;
 const GET_FEATURES: u8 = 0x0a;
 const EVENT_REQUEST: u8 = 0x0c;
 const KEEP_ALIVE: u8 = 0x18;
-const OPCODES: [u8; 7] = [GET_LOG_PAGE, IDENTIFY, ABORT, SET_FEATURES, GET_FEATURES, EVENT_REQUEST, KEEP_ALIVE];
+const OPCODES: [u8; 7] =
+    [GET_LOG_PAGE, IDENTIFY, ABORT, SET_FEATURES, GET_FEATURES, EVENT_REQUEST, KEEP_ALIVE];
 
 const ANA_LOG: u8 = 0x0c;
 
@@ -271,7 +272,9 @@ impl Admin {
             (EVENT_CONFIGURATION, _) => Ok(Reply::Value(self.events.enabled.into())),
             (QUEUE_COUNT, Some(_)) => Ok(self.queue_count()),
             (WRITE_CACHE, Some(_)) => Ok(Reply::Value(1)),
-            (HOST_ID, Some(_)) if entry.dword(11) & 1 == 1 => data(entry, self.controller.identity.host_id.to_vec(), 16),
+            (HOST_ID, Some(_)) if entry.dword(11) & 1 == 1 => {
+                data(entry, self.controller.identity.host_id.to_vec(), 16)
+            }
             _ => Err(Status::INVALID_FIELD),
         }
     }

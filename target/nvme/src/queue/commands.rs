@@ -13,8 +13,8 @@ use super::{Attachment, Binding, Env, Phase, Queue};
 use crate::api::{Action, CommandId, Namespace, PathState};
 use crate::entry::{DataLocation, Entry, FABRICS, Fusion};
 use crate::limits::{
-    ADMIN_DATA_BYTES_MAX, CAPSULE_DATA_BYTES_MAX, COMMANDS_MAX, TRANSFER_BYTES_MAX, UNAUTHENTICATED_COMMANDS_MAX,
-    WRITE_BYTES_MAX,
+    ADMIN_DATA_BYTES_MAX, CAPSULE_DATA_BYTES_MAX, COMMANDS_MAX, TRANSFER_BYTES_MAX,
+    UNAUTHENTICATED_COMMANDS_MAX, WRITE_BYTES_MAX,
 };
 use crate::pdu::Violation;
 use crate::rx::Received;
@@ -116,7 +116,10 @@ impl Commands {
     fn mark_running(&mut self, slot: usize, plan: Plan) {
         let command = &mut self.all[slot];
 
-        if !matches!(std::mem::replace(&mut command.stage, Stage::Running { plan, is_aborted: false }), Stage::Running { .. }) {
+        if !matches!(
+            std::mem::replace(&mut command.stage, Stage::Running { plan, is_aborted: false }),
+            Stage::Running { .. }
+        ) {
             self.running += 1;
             self.running_bytes += command.held_bytes;
         }
@@ -173,7 +176,8 @@ impl Queue {
     pub(super) fn on_command(&mut self, env: &mut Env<'_, '_>, entry: &Entry, capsule_len: u32) {
         let is_io = self.is_io_queue() && entry.opcode() != FABRICS;
         let mut failure =
-            check_data(entry, capsule_len, if is_io { TRANSFER_BYTES_MAX } else { ADMIN_DATA_BYTES_MAX }).err();
+            check_data(entry, capsule_len, if is_io { TRANSFER_BYTES_MAX } else { ADMIN_DATA_BYTES_MAX })
+                .err();
         let needs_data = failure.is_none() && entry.sends_data() && entry.data_len() > capsule_len;
         self.tx.advance_head();
 
@@ -193,7 +197,15 @@ impl Queue {
 
         self.commands.serial = self.commands.serial.wrapping_add(1);
         let serial = self.commands.serial;
-        let command = Command { entry: *entry, serial, stage: Stage::Received, data: None, held_bytes: 0, failure, partner };
+        let command = Command {
+            entry: *entry,
+            serial,
+            stage: Stage::Received,
+            data: None,
+            held_bytes: 0,
+            failure,
+            partner,
+        };
         let slot = self.commands.all.insert(command);
 
         self.commands.first_fused = (fusion == Fusion::First && is_io).then_some(slot);
@@ -224,7 +236,8 @@ impl Queue {
 
             let entry = commands.all[slot].entry;
             commands.waiting.pop_front();
-            commands.all[slot].data = Some(commands.begin_receiving(slot, env.cx.pool, entry.data_len() as usize));
+            commands.all[slot].data =
+                Some(commands.begin_receiving(slot, env.cx.pool, entry.data_len() as usize));
             self.tx.request_data(entry.id(), slot as u16, entry.data_len());
         }
     }
@@ -248,7 +261,11 @@ impl Queue {
         Ok(())
     }
 
-    pub(super) fn on_payload(&mut self, env: &mut Env<'_, '_>, Received { command: slot, buf, end, is_intact }: Received) {
+    pub(super) fn on_payload(
+        &mut self,
+        env: &mut Env<'_, '_>,
+        Received { command: slot, buf, end, is_intact }: Received,
+    ) {
         let command = &mut self.commands.all[slot];
         command.data = Some(buf);
         command.stage = Stage::Receiving(end);
@@ -270,7 +287,10 @@ impl Queue {
     fn start_if_ready(&mut self, env: &mut Env<'_, '_>, slot: usize) {
         let all = &self.commands.all;
         let is_ready = |slot: usize| matches!(all[slot].stage, Stage::Received);
-        if self.commands.first_fused == Some(slot) || !is_ready(slot) || !all[slot].partner.is_none_or(is_ready) {
+        if self.commands.first_fused == Some(slot)
+            || !is_ready(slot)
+            || !all[slot].partner.is_none_or(is_ready)
+        {
             return;
         }
 
@@ -356,7 +376,12 @@ impl Queue {
 
     /// Completes a command, and the second one of its fused operation.
     #[inline]
-    fn finish(&mut self, env: &mut Env<'_, '_>, slot: usize, result: Result<Option<crate::tx::Data>, Status>) {
+    fn finish(
+        &mut self,
+        env: &mut Env<'_, '_>,
+        slot: usize,
+        result: Result<Option<crate::tx::Data>, Status>,
+    ) {
         let partner = self.commands.all[slot].partner;
         let entry = self.commands.remove(env, slot);
         let second = partner.map(|partner| self.commands.remove(env, partner));
@@ -381,7 +406,8 @@ impl Queue {
     pub fn task_ended(&mut self, env: &mut Env<'_, '_>, id: CommandId, reply: Option<ScsiReply>) {
         let slot = usize::from(id.slot);
         let command = self.commands.all.get_mut(slot).filter(|command| command.serial == id.serial);
-        let (Some(Command { entry, stage: Stage::Running { plan, is_aborted }, .. }), Some(binding)) = (command, &self.binding)
+        let (Some(Command { entry, stage: Stage::Running { plan, is_aborted }, .. }), Some(binding)) =
+            (command, &self.binding)
         else {
             return debug_assert!(false, "a command lasts until its task has ended");
         };

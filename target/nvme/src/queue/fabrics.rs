@@ -71,14 +71,18 @@ impl Queue {
         let result = match (fabrics_type, &self.binding) {
             (Some(CONNECT), None) => return self.connect(env, entry, data),
             (Some(CONNECT), Some(_)) | (_, None) => Err(Status::SEQUENCE_ERROR),
-            (Some(AUTHENTICATION_SEND | AUTHENTICATION_RECEIVE), _) => return self.authenticate(env, entry, data),
+            (Some(AUTHENTICATION_SEND | AUTHENTICATION_RECEIVE), _) => {
+                return self.authenticate(env, entry, data);
+            }
             (_, Some(Binding { is_admitted: false, .. })) => Err(Status::AUTHENTICATION_REQUIRED),
             _ => self.execute_admin_command(env, entry, fabrics_type),
         };
 
         match result {
             Ok(Reply::Value(value)) => self.tx.complete(entry.id(), Status::SUCCESS, value),
-            Ok(Reply::Data(bytes)) => self.tx.complete_with(entry.id(), Data::Padded(bytes), entry.data_len() as usize),
+            Ok(Reply::Data(bytes)) => {
+                self.tx.complete_with(entry.id(), Data::Padded(bytes), entry.data_len() as usize)
+            }
             Ok(Reply::Pending) => {}
             Err(status) => self.tx.complete(entry.id(), status, 0),
         }
@@ -155,7 +159,8 @@ impl Queue {
         }
 
         let (subsystem, host) = (name(data, SUBSYSTEM_NAME)?, name(data, HOST_NAME)?);
-        let identity = ControllerIdentity { subsystem, host, host_id: field(data, 0), addresses: self.addresses };
+        let identity =
+            ControllerIdentity { subsystem, host, host_id: field(data, 0), addresses: self.addresses };
 
         bind_to(env, entry, le16(data, 16), &identity).inspect_err(|error| {
             let ControllerIdentity { subsystem, host, addresses, .. } = &identity;
@@ -246,7 +251,9 @@ fn bind_to(
         return Err(Refusal::Busy.into());
     }
 
-    let access = (subsystem != DISCOVERY_NQN).then(|| directory.access(subsystem, host, addresses.local)).transpose()?;
+    let access = (subsystem != DISCOVERY_NQN)
+        .then(|| directory.access(subsystem, host, addresses.local))
+        .transpose()?;
     let number = le16(&entry.0, 42);
 
     let (controller, role) = if number == 0 {
@@ -289,5 +296,12 @@ fn bind_to(
         return Err(ConnectError::Parameter(QUEUE_NUMBER));
     }
 
-    Ok(Binding { controller, role, access, authentication: Authentication::default(), secret: None, is_admitted })
+    Ok(Binding {
+        controller,
+        role,
+        access,
+        authentication: Authentication::default(),
+        secret: None,
+        is_admitted,
+    })
 }

@@ -26,7 +26,12 @@ pub(super) enum Outcome {
 
 impl Queue {
     #[inline]
-    pub(super) fn try_fast_path(&mut self, units: &mut dyn FastPathUnits, entry: &Entry, header: &Header) -> Outcome {
+    pub(super) fn try_fast_path(
+        &mut self,
+        units: &mut dyn FastPathUnits,
+        entry: &Entry,
+        header: &Header,
+    ) -> Outcome {
         let is_plain = matches!(entry.opcode(), opcode::READ | opcode::WRITE)
             && entry.fusion() == Fusion::None
             && self.attachment == Attachment::Attached
@@ -42,7 +47,13 @@ impl Queue {
 
         match (entry.opcode(), entry.data_location()) {
             (opcode::READ, DataLocation::Transport) if header.data_len == 0 && len <= TRANSFER_BYTES_MAX => {
-                let data = match units.read(self.id, entry.namespace(), &cdb, len, !has_digest && len >= LENT_BYTES_MIN) {
+                let data = match units.read(
+                    self.id,
+                    entry.namespace(),
+                    &cdb,
+                    len,
+                    !has_digest && len >= LENT_BYTES_MIN,
+                ) {
                     Some(FastRead::Bytes(buf)) => Data::Buf(buf),
                     Some(FastRead::Zeroes) => Data::Padded(Vec::new()),
                     Some(FastRead::ZeroCopy(loan)) => Data::Loan(loan),

@@ -13,7 +13,12 @@ const DECLINED_MAX: u32 = 4;
 
 impl Queue {
     /// Processes the input until it ends, or until the unsent replies reach `bytes_max`. Returns whether it has stopped for the latter.
-    pub fn pump(&mut self, env: &mut Env<'_, '_>, mut units: Option<&mut dyn FastPathUnits>, bytes_max: usize) -> bool {
+    pub fn pump(
+        &mut self,
+        env: &mut Env<'_, '_>,
+        mut units: Option<&mut dyn FastPathUnits>,
+        bytes_max: usize,
+    ) -> bool {
         if self.rx.is_receiving() || !self.check_controller(env) {
             return false;
         }

@@ -143,10 +143,16 @@ impl Queue {
 
     /// `None` unless a subsystem has admitted it.
     pub fn info(&self) -> Option<QueueInfo<'_>> {
-        let binding = self.binding.as_ref().filter(|binding| binding.is_admitted && binding.access.is_some())?;
+        let binding =
+            self.binding.as_ref().filter(|binding| binding.is_admitted && binding.access.is_some())?;
         let is_admin = matches!(binding.role, Role::Admin { .. });
 
-        Some(QueueInfo { id: self.id, controller: &binding.controller, is_admin, secret: binding.secret.as_ref() })
+        Some(QueueInfo {
+            id: self.id,
+            controller: &binding.controller,
+            is_admin,
+            secret: binding.secret.as_ref(),
+        })
     }
 
     #[inline]
@@ -212,7 +218,8 @@ impl Queue {
         }
 
         if self.attachment == Attachment::Detaching && !self.commands.has_tasks() {
-            let has_logged_out = self.binding.as_ref().is_some_and(|binding| binding.controller.is_shut_down());
+            let has_logged_out =
+                self.binding.as_ref().is_some_and(|binding| binding.controller.is_shut_down());
             self.attachment = Attachment::Detached;
             env.push(Action::Detach { queue: self.id, has_logged_out });
         }
@@ -279,7 +286,9 @@ impl Queue {
         let has_expired = controller.expiry() <= env.cx.now;
 
         match role {
-            Role::Admin { .. } if has_expired => self.drop_because(env, "the host has sent no Keep Alive in time"),
+            Role::Admin { .. } if has_expired => {
+                self.drop_because(env, "the host has sent no Keep Alive in time")
+            }
             Role::Io { epoch, .. } if has_expired || *epoch != controller.epoch() => self.close(env),
             _ => return true,
         }
@@ -294,8 +303,10 @@ impl Queue {
         let subject = if binding.access.is_none() {
             Subject::Discovery(env.cx.directory.discover(&identity.host, self.addresses.local))
         } else {
-            let access = env.cx.directory.access(&identity.subsystem, &identity.host, self.addresses.local).ok();
-            let Some(access) = access.filter(|access| !binding.is_admitted || access.admits(binding.secret.as_ref()))
+            let access =
+                env.cx.directory.access(&identity.subsystem, &identity.host, self.addresses.local).ok();
+            let Some(access) =
+                access.filter(|access| !binding.is_admitted || access.admits(binding.secret.as_ref()))
             else {
                 return self.drop_because(env, "the host or its secret is no longer admitted");
             };
@@ -313,7 +324,12 @@ impl Queue {
     /// Makes an admin queue report whether this node serves the subsystem.
     fn update_ana_state(&mut self, env: &mut Env<'_, '_>) {
         let Some(Binding {
-            controller, role: Role::Admin { admin, is_pending }, access: Some(_), secret, is_admitted: true, ..
+            controller,
+            role: Role::Admin { admin, is_pending },
+            access: Some(_),
+            secret,
+            is_admitted: true,
+            ..
         }) = &mut self.binding
         else {
             return;

@@ -138,12 +138,19 @@ pub(crate) fn start_fused(
 
 /// The step after a task has ended with `reply`.
 #[inline]
-pub(crate) fn resume(entry: &Entry, plan: Plan, reply: ScsiReply, controller: &Controller) -> Result<Step, Status> {
+pub(crate) fn resume(
+    entry: &Entry,
+    plan: Plan,
+    reply: ScsiReply,
+    controller: &Controller,
+) -> Result<Step, Status> {
     task::check(&reply)?;
 
     Ok(match (plan, reply.data_in) {
         (Plan::Last, _) => Step::Done(None),
-        (Plan::Read, DataIn::Bufs(bufs)) if bufs.iter().map(|buf| buf.len()).sum::<usize>() == entry.data_len() as usize => {
+        (Plan::Read, DataIn::Bufs(bufs))
+            if bufs.iter().map(|buf| buf.len()).sum::<usize>() == entry.data_len() as usize =>
+        {
             Step::Done(Some(Data::Bufs(bufs)))
         }
         (Plan::Zero(blocks), _) => zero(entry, blocks),
@@ -169,7 +176,11 @@ pub(crate) fn resume(entry: &Entry, plan: Plan, reply: ScsiReply, controller: &C
 /// Zeroes the end of the range first, so that a command that exceeds the namespace changes nothing.
 fn zero(entry: &Entry, Range { start, end }: Range<u64>) -> Step {
     if start == end {
-        return if entry.has_fua() { Step::Run(reading(&SYNCHRONIZE_CACHE, 0), Plan::Last) } else { Step::Done(None) };
+        return if entry.has_fua() {
+            Step::Run(reading(&SYNCHRONIZE_CACHE, 0), Plan::Last)
+        } else {
+            Step::Done(None)
+        };
     }
 
     const NO_DATA: u8 = 0x01;
@@ -214,5 +225,8 @@ fn deallocate(mut ranges: Vec<Range<u64>>) -> Step {
     list.set(0, [len - 2, len - 8].map(u16::to_be_bytes).as_flattened());
 
     let [high, low] = len.to_be_bytes();
-    Step::Run(writing(&[0x42, 0, 0, 0, 0, 0, 0, high, low, 0], [Buf::copy_of(&list.0)]), Plan::Deallocate(ranges))
+    Step::Run(
+        writing(&[0x42, 0, 0, 0, 0, 0, 0, high, low, 0], [Buf::copy_of(&list.0)]),
+        Plan::Deallocate(ranges),
+    )
 }

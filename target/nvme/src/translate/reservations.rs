@@ -90,12 +90,18 @@ impl State {
         State { generation: u32::from_be_bytes(field(status, 0)), persists, registrations }
     }
 
-    pub fn register(&self, entry: &Entry, keys: [u64; 2], controller: &Controller) -> Result<scsi::Command, Status> {
+    pub fn register(
+        &self,
+        entry: &Entry,
+        keys: [u64; 2],
+        controller: &Controller,
+    ) -> Result<scsi::Command, Status> {
         let [current, new] = keys;
         let own = controller.registrant();
         let registered = self.registrations.iter().find(|other| other.port == own).map(|own| own.key);
         let ignores_key = entry.dword(10) & IGNORE_EXISTING_KEY != 0;
-        let proved = registered.filter(|key| ignores_key || *key == current).ok_or(Status::RESERVATION_CONFLICT);
+        let proved =
+            registered.filter(|key| ignores_key || *key == current).ok_or(Status::RESERVATION_CONFLICT);
 
         let persists = match entry.dword(10) >> 30 {
             0 => self.persists,

@@ -38,9 +38,10 @@ pub(super) fn check(reply: &ScsiReply) -> Result<(), Status> {
         scsi::Status::Good | scsi::Status::ConditionMet => Ok(()),
         scsi::Status::ReservationConflict => Err(Status::RESERVATION_CONFLICT),
         scsi::Status::CheckCondition => Err(status_of(reply.sense.as_deref().unwrap_or_default())),
-        scsi::Status::Busy | scsi::Status::TaskSetFull | scsi::Status::AcaActive | scsi::Status::TaskAborted => {
-            Err(Status::PATH_ERROR)
-        }
+        scsi::Status::Busy
+        | scsi::Status::TaskSetFull
+        | scsi::Status::AcaActive
+        | scsi::Status::TaskAborted => Err(Status::PATH_ERROR),
     }
 }
 

@@ -11,8 +11,8 @@ use block::{Bufs, Pool};
 use nvme::Key;
 use target_core::scsi::{DataIn, NexusId, ScsiReply, Status};
 use target_nvme::{
-    Action, Addresses, CommandId, Context, Controller, ControllerIdentity, Directory, DiscoveryLog, HostAccess,
-    MachineConfig, Namespace, PathState, QueueId, QueueMachine, Refusal,
+    Action, Addresses, CommandId, Context, Controller, ControllerIdentity, Directory, DiscoveryLog,
+    HostAccess, MachineConfig, Namespace, PathState, QueueId, QueueMachine, Refusal,
 };
 
 use crate::FuzzTarget;
@@ -47,8 +47,14 @@ impl Directory for Subsystem {
             SECRET_HOST => Some(vec![Key::new([1; 32])]),
             _ => return Err(Refusal::NotAllowed),
         };
-        let namespace =
-            Namespace { id: 1, guid: [6; 16], size_bytes: 1 << 30, logical_bytes: 512, physical_bytes: 4096, is_read_only: false };
+        let namespace = Namespace {
+            id: 1,
+            guid: [6; 16],
+            size_bytes: 1 << 30,
+            logical_bytes: 512,
+            physical_bytes: 4096,
+            is_read_only: false,
+        };
 
         Ok(Arc::new(HostAccess { secrets, namespaces: vec![namespace] }))
     }
@@ -68,7 +74,12 @@ impl Directory for Subsystem {
     fn add_controller(&mut self, identity: ControllerIdentity) -> Option<Arc<Controller>> {
         let id = (1..).find(|id| !self.controllers.contains_key(id))?;
 
-        Some(Arc::clone(self.controllers.entry(id).or_insert(Arc::new(Controller::new(id, identity, id, NexusId(1))))))
+        Some(Arc::clone(self.controllers.entry(id).or_insert(Arc::new(Controller::new(
+            id,
+            identity,
+            id,
+            NexusId(1),
+        )))))
     }
 
     fn find_controller(&self, id: u16) -> Option<Arc<Controller>> {
@@ -145,7 +156,11 @@ impl World {
             }
             Action::Resume(queue) => _ = self.call(|machine, cx| machine.pump(cx, queue, None, usize::MAX)),
             Action::ControllerReset => self.call(QueueMachine::end_stale_queues),
-            Action::Transmit(_) | Action::Idle(_) | Action::Abort(_) | Action::Aborted(_) | Action::Close(_) => {}
+            Action::Transmit(_)
+            | Action::Idle(_)
+            | Action::Abort(_)
+            | Action::Aborted(_)
+            | Action::Close(_) => {}
         }
     }
 
@@ -153,7 +168,9 @@ impl World {
         let address = SocketAddr::from(([10, 0, 0, 1], 4420));
         let queue = self.call(|machine, cx| machine.accept(cx, Addresses { peer: address, local: address }));
 
-        queue.inspect(|queue| self.receive(*queue, first_bytes)).expect("four connections are below the limit")
+        queue
+            .inspect(|queue| self.receive(*queue, first_bytes))
+            .expect("four connections are below the limit")
     }
 
     fn receive(&mut self, queue: QueueId, mut bytes: &[u8]) {
@@ -180,7 +197,9 @@ impl World {
         let (status, data_in) = match kind {
             b'a' => return self.call(|machine, cx| machine.command_aborted(cx, id)),
             b'e' => (Status::CheckCondition, DataIn::None),
-            _ if len % 512 == 0 => (Status::Good, DataIn::Bufs(Bufs::from_buf([self.pool.get_zeroed(len as usize)]))),
+            _ if len % 512 == 0 => {
+                (Status::Good, DataIn::Bufs(Bufs::from_buf([self.pool.get_zeroed(len as usize)])))
+            }
             _ => (Status::Good, DataIn::Bytes(bytes.to_vec())),
         };
 
@@ -193,7 +212,8 @@ impl World {
 
         match kind {
             b'b' => self.receive(queue, bytes),
-            b'c' => self.receive(queue, &capsule(&bytes[..bytes.len().min(64)], bytes.get(64..).unwrap_or_default())),
+            b'c' => self
+                .receive(queue, &capsule(&bytes[..bytes.len().min(64)], bytes.get(64..).unwrap_or_default())),
             b'z' => self.receive(queue, &vec![0; number]),
             b'a' | b'e' | b'g' => self.end_task(kind, bytes),
             b's' => {
@@ -207,7 +227,8 @@ impl World {
                 self.call(QueueMachine::tick);
             }
             b'p' => {
-                self.subsystem.state = [PathState::Serving, PathState::Standby, PathState::Pending][number % 3];
+                self.subsystem.state =
+                    [PathState::Serving, PathState::Standby, PathState::Pending][number % 3];
                 self.call(QueueMachine::refresh);
             }
             b'd' => self.call(|machine, cx| machine.detach(cx, queue)),
@@ -220,7 +241,11 @@ impl World {
 
 fn run(input: &[u8]) {
     let mut world = World {
-        machine: QueueMachine::new(MachineConfig { connections_max: 8, unauthenticated_max: 8, io_queues_max: 2 }),
+        machine: QueueMachine::new(MachineConfig {
+            connections_max: 8,
+            unauthenticated_max: 8,
+            io_queues_max: 2,
+        }),
         subsystem: Subsystem { controllers: BTreeMap::new(), state: PathState::Serving },
         pool: Pool::default(),
         random: SeededRandom::new(input.len() as u64),
@@ -231,13 +256,20 @@ fn run(input: &[u8]) {
 
     let mut enable = [0; 64];
     (enable[0], enable[44], enable[48]) = (0x7f, 0x14, 1);
-    let openings = [[connect(OPEN_HOST, 0), capsule(&enable, &[])].concat(), connect(OPEN_HOST, 1), connect(SECRET_HOST, 0), vec![]];
+    let openings = [
+        [connect(OPEN_HOST, 0), capsule(&enable, &[])].concat(),
+        connect(OPEN_HOST, 1),
+        connect(SECRET_HOST, 0),
+        vec![],
+    ];
     let queues = openings.map(|bytes| world.accept(&bytes));
     assert_eq!(world.machine.queues().count(), 2);
 
     for line in input.split(|byte| *byte == b'\n') {
         let [queue, kind, ref text @ ..] = *line else { continue };
-        let digits = Vec::from_iter(text.iter().map(|digit| char::from(*digit).to_digit(16).unwrap_or(u32::from(*digit)) as u8));
+        let digits = Vec::from_iter(
+            text.iter().map(|digit| char::from(*digit).to_digit(16).unwrap_or(u32::from(*digit)) as u8),
+        );
         let bytes = Vec::from_iter(digits.chunks_exact(2).map(|pair| pair[0] << 4 ^ pair[1]));
 
         world.step(queues[usize::from(queue % 4)], kind, &bytes);

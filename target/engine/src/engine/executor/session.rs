@@ -81,7 +81,11 @@ impl Session {
         let initiator = Arc::new(scsi::InitiatorPort { name: host.to_owned(), isid: nexus.initiator.isid });
         let owner = Rc::new(SessionOwner { initiator, incarnation: None, liveness: Liveness::default() });
 
-        Session { is_queue: true, owner, ..Session::new(target.tid, sid, nexus, None, target.service.is_some()) }
+        Session {
+            is_queue: true,
+            owner,
+            ..Session::new(target.tid, sid, nexus, None, target.service.is_some())
+        }
     }
 
     /// Detaches an ended session from its LUNs.

@@ -101,7 +101,11 @@ impl<T: Transport> Executor<T> {
             }
 
             let Some(unit) = self.units.get(handle) else { continue };
-            let itl = if state.is_queue { unit.lu.attach_queue(&state.nexus) } else { unit.lu.attach(&state.nexus) };
+            let itl = if state.is_queue {
+                unit.lu.attach_queue(&state.nexus)
+            } else {
+                unit.lu.attach(&state.nexus)
+            };
             let itl = RefCell::new(itl);
             let owner = Rc::clone(&state.owner);
             state.luns.push(Rc::new(SessionLun { lun, unit, owner, itl, counters: RefCell::default() }));

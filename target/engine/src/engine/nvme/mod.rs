@@ -54,7 +54,8 @@ impl NvmeConfig {
         all.dedup();
 
         let is_covered = |address: &SocketAddr| {
-            all.iter().any(|other| other != address && target_config::service_targets::covers(*other, *address))
+            all.iter()
+                .any(|other| other != address && target_config::service_targets::covers(*other, *address))
         };
         all.iter().copied().filter(|address| !is_covered(address)).collect()
     }
@@ -98,7 +99,10 @@ impl NvmeShared {
         let config = self.config();
         let controllers = self.controllers();
 
-        controllers.iter().filter_map(|identity| Some(config.subsystems.get(&identity.subsystem)?.target.clone())).collect()
+        controllers
+            .iter()
+            .filter_map(|identity| Some(config.subsystems.get(&identity.subsystem)?.target.clone()))
+            .collect()
     }
 }
 

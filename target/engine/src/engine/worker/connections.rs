@@ -124,8 +124,12 @@ impl Worker {
         }
 
         let message = match protocol {
-            Protocol::Iscsi(portal_group) => WorkerMessage::Connection { socket, peer: PeerInfo { peer, local, portal_group } },
-            Protocol::Nvme => WorkerMessage::Queue { socket, addresses: target_nvme::Addresses { peer, local } },
+            Protocol::Iscsi(portal_group) => {
+                WorkerMessage::Connection { socket, peer: PeerInfo { peer, local, portal_group } }
+            }
+            Protocol::Nvme => {
+                WorkerMessage::Queue { socket, addresses: target_nvme::Addresses { peer, local } }
+            }
         };
 
         match self.shared.least_loaded() {

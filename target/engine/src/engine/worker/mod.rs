@@ -170,7 +170,9 @@ impl Worker {
                 let (id, session) = (AnyCommand::Iscsi(task), AnySession::Iscsi(session));
                 self.executor.execute(&mut self.transport, id, session, lun, command);
             }
-            TargetAction::AbortTask { task } => self.executor.abort_task(&mut self.transport, AnyCommand::Iscsi(task)),
+            TargetAction::AbortTask { task } => {
+                self.executor.abort_task(&mut self.transport, AnyCommand::Iscsi(task))
+            }
             TargetAction::Manage { tmf, session, lun, function } => self.run_tmf(tmf, session, lun, function),
             TargetAction::TasksAborted { token } => self.executor.local_part_done(&mut self.transport, token),
             TargetAction::SessionUp { session } => self.session_up(session),
@@ -273,7 +275,8 @@ impl Handler for Worker {
     fn deadline(&self) -> Mono {
         let accept = self.paused_listeners.iter().map(|&(when, _)| when).min().unwrap_or(Mono::NEVER);
         let migration = self.pending_migration.as_ref().map_or(Mono::NEVER, |migration| migration.until);
-        let transports = self.transport.machine.next_deadline().min(self.transport.nvme.machine.next_deadline());
+        let transports =
+            self.transport.machine.next_deadline().min(self.transport.nvme.machine.next_deadline());
 
         transports.min(self.executor.deadline()).min(accept).min(migration)
     }

@@ -39,7 +39,14 @@ fn lun_field(namespace: u32) -> u64 {
 
 impl FastPathUnits for FastPath<'_, Transports> {
     #[inline]
-    fn read(&mut self, queue: QueueId, namespace: u32, cdb: &[u8; 16], len: u32, lend: bool) -> Option<FastRead> {
+    fn read(
+        &mut self,
+        queue: QueueId,
+        namespace: u32,
+        cdb: &[u8; 16],
+        len: u32,
+        lend: bool,
+    ) -> Option<FastRead> {
         self.try_read(AnySession::Nvme(queue), lun_field(namespace), cdb, len, lend)
     }
 
@@ -51,7 +58,10 @@ impl FastPathUnits for FastPath<'_, Transports> {
 
 impl Worker {
     fn queue_token(&self, id: QueueId) -> u64 {
-        ReactorContext::token(self.token_range, u64::from(id.generation) << SLOT_BITS | NVME_TOKEN_BIT | u64::from(id.slot))
+        ReactorContext::token(
+            self.token_range,
+            u64::from(id.generation) << SLOT_BITS | NVME_TOKEN_BIT | u64::from(id.slot),
+        )
     }
 
     pub fn accept_queue(&mut self, socket: OwnedFd, addresses: Addresses) {
@@ -66,7 +76,8 @@ impl Worker {
 
         let nvme = &mut self.transport.nvme;
         nvme.sockets.resize_with(nvme.sockets.len().max(id.slot as usize + 1), || None);
-        nvme.sockets[id.slot as usize] = Some(QueueSocket { id, handle: Handle::new(&self.ring, socket), causes_load: true });
+        nvme.sockets[id.slot as usize] =
+            Some(QueueSocket { id, handle: Handle::new(&self.ring, socket), causes_load: true });
         nvme.rearm.push(id);
         self.shared.load[self.index as usize].fetch_add(1, Ordering::Relaxed);
     }
@@ -93,7 +104,11 @@ impl Worker {
         self.transport.nvme.rearm.push(id);
 
         if !self.executor.is_under_buffer_pressure() {
-            let burst = if self.is_only_busy_connection(self.queue_token(id)) { BURST_BYTES } else { BUSY_BURST_BYTES };
+            let burst = if self.is_only_busy_connection(self.queue_token(id)) {
+                BURST_BYTES
+            } else {
+                BUSY_BURST_BYTES
+            };
 
             for _ in 0..BURSTS_MAX {
                 let (is_full, has_replies) = self.pump_queue(id, burst);
@@ -146,7 +161,9 @@ impl Worker {
         let has_work = !self.transport.nvme.transmit.is_empty() || !self.transport.nvme.rearm.is_empty();
 
         while let Some(id) = self.transport.nvme.transmit.pop() {
-            if let Some((batch, handle)) = self.transport.nvme.machine.take_tx(id).zip(self.transport.nvme.handle(id)) {
+            if let Some((batch, handle)) =
+                self.transport.nvme.machine.take_tx(id).zip(self.transport.nvme.handle(id))
+            {
                 self.ring.send(handle, self.queue_token(id), batch);
             }
         }
@@ -172,7 +189,10 @@ impl Worker {
                 Action::Idle(id) => self.end_load(id),
                 Action::Attach(id, controller) => self.attach_queue(id, &controller),
                 Action::Detach { queue, has_logged_out } => {
-                    self.executor.take_session(AnySession::Nvme(queue)).into_iter().for_each(|session| session.end(has_logged_out));
+                    self.executor
+                        .take_session(AnySession::Nvme(queue))
+                        .into_iter()
+                        .for_each(|session| session.end(has_logged_out));
                     self.finish_pending_target_closes();
                 }
                 Action::Execute { id, queue, namespace, task } => {
@@ -198,7 +218,8 @@ impl Worker {
     }
 
     fn attach_queue(&mut self, id: QueueId, controller: &Controller) {
-        let Some(target) = self.transport.nvme.directory.target(controller).filter(|target| target.ready) else {
+        let Some(target) = self.transport.nvme.directory.target(controller).filter(|target| target.ready)
+        else {
             return with_queues!(self.transport, detach, id);
         };
 
@@ -219,7 +240,9 @@ impl Worker {
 
         self.transport.nvme.machine.queues().filter(move |queue| {
             let subsystem = config.subsystems.get(&queue.controller.identity.subsystem);
-            subsystem.zip(target.as_ref()).is_some_and(|(own, target)| base::text::same_name(&own.target, &target.name))
+            subsystem
+                .zip(target.as_ref())
+                .is_some_and(|(own, target)| base::text::same_name(&own.target, &target.name))
         })
     }
 
@@ -227,7 +250,8 @@ impl Worker {
     pub fn controller_views(&self, tid: Tid) -> Vec<SessionView> {
         let Some(target) = self.shared.snapshot().target(tid).cloned() else { return Vec::new() };
         let view = |QueueInfo { controller, secret, .. }: QueueInfo<'_>| {
-            let (host, Addresses { peer, local }) = (&controller.identity.host, controller.identity.addresses);
+            let (host, Addresses { peer, local }) =
+                (&controller.identity.host, controller.identity.addresses);
             let account = NvmeDirectory::account(&target, host, secret).cloned();
             let address = peer.ip().to_canonical();
 
@@ -236,7 +260,13 @@ impl Worker {
                 initiator: host.clone(),
                 alias: None,
                 cluster: None,
-                connections: vec![ConnectionView { cid: 0, address, local, account, stats: ConnectionStats::default() }],
+                connections: vec![ConnectionView {
+                    cid: 0,
+                    address,
+                    local,
+                    account,
+                    stats: ConnectionStats::default(),
+                }],
                 negotiated: Vec::new(),
             }
         };
@@ -246,7 +276,8 @@ impl Worker {
 
     /// Ends the controller `sid`. Without one, the target is closing, and its controllers only become inaccessible.
     pub fn drop_controllers(&mut self, tid: Tid, sid: Option<u64>) {
-        let is_selected = |queue: &QueueInfo<'_>| sid.is_none_or(|sid| sid == u64::from(queue.controller.session));
+        let is_selected =
+            |queue: &QueueInfo<'_>| sid.is_none_or(|sid| sid == u64::from(queue.controller.session));
 
         for id in Vec::from_iter(self.queues_of(tid).filter(is_selected).map(|queue| queue.id)) {
             match sid {
@@ -260,7 +291,8 @@ impl Worker {
     pub fn detach_hosts(&mut self, is_selected: impl Fn(&str) -> bool) -> usize {
         self.run_nvme_actions();
 
-        let queues = self.transport.nvme.machine.queues().filter(|queue| is_selected(&queue.controller.identity.host));
+        let queues =
+            self.transport.nvme.machine.queues().filter(|queue| is_selected(&queue.controller.identity.host));
         let mut ids = Vec::from_iter(queues.map(|queue| queue.id));
         ids.retain(|id| self.executor.session(AnySession::Nvme(*id)).is_some());
 

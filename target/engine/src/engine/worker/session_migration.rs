@@ -50,7 +50,10 @@ impl Worker {
         };
 
         self.transport.machine.migratable_conn(id).is_some()
-            && self.executor.session(AnySession::Iscsi(id)).is_some_and(|s| !s.luns.iter().any(uses_local_device))
+            && self
+                .executor
+                .session(AnySession::Iscsi(id))
+                .is_some_and(|s| !s.luns.iter().any(uses_local_device))
     }
 
     /// Moves a session to worker `to`, if an opportunity arises before `until`.
@@ -109,7 +112,10 @@ impl Worker {
         self.transport.conn(conn)?;
 
         let handover = self.transport.machine.migrate_out(id)?;
-        let state = required(self.executor.take_session(AnySession::Iscsi(id)), "a moving session is in the executor")?;
+        let state = required(
+            self.executor.take_session(AnySession::Iscsi(id)),
+            "a moving session is in the executor",
+        )?;
         let conn = required(self.remove_conn(conn), "a moving session has its connection")?;
 
         let key = Arc::clone(&handover.info().key);

@@ -53,7 +53,12 @@ impl Worker {
 
         // During the login, a hold may have begun, or the target may have been deleted and another one may now have its ID.
         let target = state.target(&snapshot).filter(|target| !services.are_logins_held(&target.name));
-        self.executor.add_session(&mut self.transport, AnySession::Iscsi(id), state, target.map(|target| &**target));
+        self.executor.add_session(
+            &mut self.transport,
+            AnySession::Iscsi(id),
+            state,
+            target.map(|target| &**target),
+        );
     }
 
     pub fn session_down(&mut self, id: SessionId, logged_out: bool) {

@@ -160,8 +160,10 @@ impl Transport for Transports {
 
     fn abort_commands(&mut self, session: AnySession, lun: u64, part: u64) {
         match session {
-            AnySession::Iscsi(id) => with_machine!(self, abort_tasks, id, Some(lun), None, part),
-            AnySession::Nvme(id) => with_queues!(self, abort_commands, id, iscsi::lun::decode(lun).map_or(0, u32::from), part),
+            AnySession::Iscsi(id) => _ = with_machine!(self, abort_tasks, id, Some(lun), None, part),
+            AnySession::Nvme(id) => {
+                with_queues!(self, abort_commands, id, iscsi::lun::decode(lun).map_or(0, u32::from), part)
+            }
         }
     }
 
@@ -186,7 +188,9 @@ impl Transport for Transports {
 
     fn silence(&self, session: AnySession) -> Option<Duration> {
         match session {
-            AnySession::Iscsi(id) => self.connections(id).filter_map(|id| net::silence(&*self.conn(id)?.handle)).min(),
+            AnySession::Iscsi(id) => {
+                self.connections(id).filter_map(|id| net::silence(&*self.conn(id)?.handle)).min()
+            }
             AnySession::Nvme(id) => net::silence(&**self.nvme.handle(id)?),
         }
     }

@@ -9,6 +9,7 @@ mod fixture;
 mod full_pools;
 mod gfs2_stack;
 mod hung_pools;
+mod nvme_failover;
 mod pool_stack;
 mod replaced_disks;
 mod replica_service;
@@ -62,6 +63,7 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 
     crate::cluster::add(registry, CASES, timeout);
     crate::cluster::add(registry, hung_pools::CASES, crate::LONG_TIMEOUT);
+    crate::cluster::add(registry, nvme_failover::CASES, crate::LONG_TIMEOUT);
     crate::cluster::add(registry, replaced_disks::CASES, crate::LONG_TIMEOUT);
     crate::cluster::add(registry, replica_service::CASES, crate::LONG_TIMEOUT);
 }
