@@ -1,10 +1,11 @@
-//! The kernel's interfaces: netlink, network interfaces, the users of a file, disks and FUSE.
+//! The kernel's interfaces: netlink, network interfaces, the users of a file, disks, FUSE and the NVMe host.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod disks;
 pub mod fuse;
 pub mod interfaces;
 pub mod netlink;
+pub mod nvme;
 pub mod users;
 
 /// The major and minor version of the running kernel.
