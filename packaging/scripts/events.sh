@@ -1,7 +1,7 @@
 # Functions for installing, upgrading and removing the package. The Debian and RPM maintainer scripts start with this file.
 set -e
 
-units="plinthd.socket plinthd.service plinth-tgtd.service plinth-volumes.service plinth-drbd.service"
+units="plinthd.socket plinthd.service plinth-tgtd.service plinth-volumes.service plinth-drbd.service plinth-nvme.service"
 # Guides put files into these directories of the replaced packages.
 directories="/etc/corosync /etc/drbd.d /etc/iscsi /etc/keepalived /etc/lvm/profile /etc/pacemaker /etc/rtslib-fb-target/backup /etc/tgt/conf.d"
 
@@ -61,6 +61,7 @@ upgraded() {
         echo "plinth: daemons keep running the old version, as set in /etc/default/plinth" >&2
         return
     fi
+    ! runs plinth-nvme.service || systemctl --no-block restart plinth-nvme.service
     if runs plinth-tgtd.service; then
         if /usr/bin/plinth check-tgtd-upgrade; then
             systemctl restart plinth-tgtd.service
@@ -125,7 +126,7 @@ removed() {
 purged() {
     state=/var/lib/plinth
     rm -rf $state/cluster $state/csync2 $state/initiator $state/services $state/state $state/web /run/plinth /etc/plinth/disks*
-    rm -rf $state/admin $state/pcsd $state/upgrade $state/usage
+    rm -rf $state/admin $state/nvme $state/pcsd $state/upgrade $state/usage
     rm -f $state/tgtd.* $state/gate.*.lock $state/lvs.json* $state/remotes.json* /etc/plinth/web-users /etc/plinth/web-users.spare*
     rm -f /etc/plinth/names /etc/plinth/full-paths
     rm -f $state/targetcli.json*

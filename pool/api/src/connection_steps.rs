@@ -1,18 +1,26 @@
 //! The commands that connect each kind of host to a volume.
 
+mod nvme_steps;
+
 use base::{ShellCommand, shell_command};
 use pool_catalog::api::{ConnectionSteps, HostView, VolumeView};
-use pool_catalog::{PoolResult, Secret};
+use pool_catalog::{PoolResult, Secret, Transport};
 
+pub use self::nvme_steps::nvme_device;
 use crate::PoolClient;
 
 impl PoolClient {
     /// The command that connects a Linux host to all of its pools, or `None` if none has a portal.
     pub fn host_connect_command(&self, host: &HostView) -> PoolResult<Option<String>> {
         let mut pools = self.pools()?;
-        pools.retain(|pool| !pool.portals.is_empty() && host.pools.contains(&pool.name));
+        pools.retain(|pool| host.pools.contains(&pool.name));
 
-        let targets = Vec::from_iter(pools.iter().map(|pool| (pool.target.as_str(), &pool.portals[..])));
+        let mut targets = Vec::from_iter(pools.iter().filter_map(|pool| match host.transport {
+            Transport::Iscsi => Some((pool.target.as_str(), &pool.portals[..])),
+            Transport::Nvme => pool.nvme.as_ref().map(|nvme| (nvme.subsystem.as_str(), &nvme.portals[..])),
+        }));
+        targets.retain(|(_, portals)| !portals.is_empty());
+
         Ok((!targets.is_empty()).then(|| connect_command(host, &targets)))
     }
 }
@@ -34,8 +42,9 @@ pub fn connection_steps(mut volume: VolumeView, mapped: Option<&str>) -> PoolRes
 /// The secret goes through `echo`, which is built into every shell, so that it is in no process's arguments.
 fn connect_command(host: &HostView, targets: &[(&str, &[String])]) -> String {
     let mut command = shell_command!("plinth host connect {}", host.name);
+    let option = if host.transport == Transport::Nvme { "--nqn" } else { "--initiator" };
     for initiator in &host.initiators {
-        command = command.args(["--initiator", initiator]);
+        command = command.args([option, initiator]);
     }
     for (target, portals) in targets {
         command = command.args(["--target", &format!("{target}@{}", portals.join(","))]);
@@ -53,11 +62,12 @@ fn lun_comment(volume: &VolumeView) -> String {
     let luns =
         Vec::from_iter(volume.mappings.iter().map(|mapping| (volume.lun_of(&mapping.host), &mapping.host)));
     let first = luns.first().map_or(volume.lun, |(lun, _)| *lun);
+    let unit = if volume.nvme.is_some() { "namespace" } else { "LUN" };
     if luns.iter().all(|(lun, _)| *lun == first) {
-        return format!("# The disk is LUN {first}");
+        return format!("# The disk is {unit} {first}");
     }
 
-    let luns = Vec::from_iter(luns.iter().map(|(lun, host)| format!("LUN {lun} on {host}")));
+    let luns = Vec::from_iter(luns.iter().map(|(lun, host)| format!("{unit} {lun} on {host}")));
     format!("# The disk is {}", luns.join(", "))
 }
 
@@ -115,29 +125,66 @@ fn linux_steps(volume: &VolumeView, portals: &[String], user: &str, uses_chap: b
     lines.join("\n")
 }
 
-fn steps_for_each_system(volume: &VolumeView) -> Vec<ConnectionSteps> {
-    let VolumeView { pool, target, wwn, .. } = volume;
-    let placeholder = ["ADDRESS:3260".to_owned()];
-    let portals = if volume.portals.is_empty() { &placeholder[..] } else { &volume.portals };
-    let portal = &portals[0];
-    let (address, port) = portal.rsplit_once(':').unwrap_or_default();
-    let address = address.trim_matches(['[', ']']);
-
+/// The name of the volume's only host, or else a placeholder, and whether its hosts authenticate.
+fn account(volume: &VolumeView) -> (&str, bool) {
     let user = match &volume.mappings[..] {
         [only] if !only.group => only.host.as_str(),
         _ => "HOST",
     };
-    let uses_chap = volume.mappings.iter().any(|mapping| mapping.chap);
-    let if_chap = |text: String| if uses_chap { text } else { String::new() };
+
+    (user, volume.mappings.iter().any(|mapping| mapping.chap))
+}
+
+fn plinth_steps(volume: &VolumeView, target: &str, portals: &[String]) -> String {
+    let (user, uses_chap) = account(volume);
 
     // A host that is logged in has its secret.
     let secret = (uses_chap && !volume.connected.contains(user)).then(|| Secret("SECRET".to_owned()));
     let host = HostView { name: user.to_owned(), chap: uses_chap, secret, ..HostView::default() };
-    let plinth = format!(
-        "{}\n{}, with the WWN {wwn}\n",
+
+    format!(
+        "{}\n{}, with the WWN {}\n",
         connect_command(&host, &[(target, portals)]),
-        lun_comment(volume)
-    );
+        lun_comment(volume),
+        volume.wwn
+    )
+}
+
+fn steps_for_each_system(volume: &VolumeView) -> Vec<ConnectionSteps> {
+    let all = match &volume.nvme {
+        Some(subsystem) => nvme_steps::steps(volume, subsystem),
+        None => iscsi_steps(volume),
+    };
+
+    all.map(|(system, commands)| ConnectionSteps { system: system.to_owned(), commands }).into()
+}
+
+/// The address, without brackets, and the port.
+fn split_portal(portal: &str) -> (&str, &str) {
+    let (address, port) = portal.rsplit_once(':').unwrap_or_default();
+    (address.trim_matches(['[', ']']), port)
+}
+
+/// A comment for ESXi, which is empty if it can use the volume.
+fn esxi_sector_warning(volume: &VolumeView) -> String {
+    let large_sectors = volume.sectors.map(|sizes| sizes.logical_bytes).filter(|bytes| *bytes > 512);
+
+    String::from_iter(large_sectors.map(|bytes| {
+        format!(
+            "# ESXi cannot use this volume, because it has sectors of {bytes} bytes. A new volume has 512.\n"
+        )
+    }))
+}
+
+fn iscsi_steps(volume: &VolumeView) -> [(&'static str, String); 5] {
+    let VolumeView { pool, target, wwn, .. } = volume;
+    let placeholder = ["ADDRESS:3260".to_owned()];
+    let portals = if volume.portals.is_empty() { &placeholder[..] } else { &volume.portals };
+    let portal = &portals[0];
+    let (address, port) = split_portal(portal);
+
+    let (user, uses_chap) = account(volume);
+    let if_chap = |text: String| if uses_chap { text } else { String::new() };
 
     let windows = [
         format!("New-IscsiTargetPortal -TargetPortalAddress {address} -TargetPortalPortNumber {port}\n"),
@@ -147,11 +194,8 @@ fn steps_for_each_system(volume: &VolumeView) -> Vec<ConnectionSteps> {
     ];
 
     let path = format!("--adapter=ADAPTER --address={portal} --name={target}");
-    let large_sectors = volume.sectors.map(|sizes| sizes.logical_bytes).filter(|bytes| *bytes > 512);
     let esxi = [
-        String::from_iter(large_sectors.map(|bytes| {
-            format!("# ESXi cannot use this volume, because it has sectors of {bytes} bytes. A new volume has 512.\n")
-        })),
+        esxi_sector_warning(volume),
         format!("esxcli iscsi adapter discovery statictarget add {path}\n"),
         if_chap(format!(
             "esxcli iscsi adapter target portal auth chap set {path} --direction=uni --level=required --authname={user} --secret=SECRET\n"
@@ -176,15 +220,13 @@ fn steps_for_each_system(volume: &VolumeView) -> Vec<ConnectionSteps> {
         format!("pvesm add iscsi {pool} --portal {portal} --target {target}\n# The disk is scsi-3{wwn}\n"),
     ];
 
-    let all = [
+    [
         ("linux", linux_steps(volume, portals, user, uses_chap)),
         ("windows", windows.concat()),
         ("esxi", esxi.concat()),
         ("proxmox", proxmox.concat()),
-        ("plinth", plinth),
-    ];
-
-    all.map(|(system, commands)| ConnectionSteps { system: system.to_owned(), commands }).into()
+        ("plinth", plinth_steps(volume, target, portals)),
+    ]
 }
 
 #[cfg(test)]
@@ -230,6 +272,28 @@ mod tests {
         let plinth = steps("plinth", true, change);
         assert!(plinth.starts_with("echo SECRET | plinth host connect HOST --target "), "{plinth}");
         assert!(plinth.contains("iqn.a@10.0.0.5:3260,10.0.1.5:3260"), "{plinth}");
+    }
+
+    #[test]
+    fn nvme_steps_use_every_node_and_no_iscsi() {
+        let change = |volume: &mut VolumeView| {
+            let portals = vec!["10.0.0.1:4420".to_owned(), "[2001:db8::2]:4420".to_owned()];
+            volume.nvme = Some(pool_catalog::api::NvmeView { subsystem: "nqn.a".to_owned(), portals });
+            volume.connected.clear();
+        };
+
+        for system in ["linux", "esxi", "proxmox", "plinth"] {
+            let steps = steps(system, true, change);
+            for part in ["10.0.0.1", "2001:db8::2", "nqn.a", "SECRET", "namespace 1"] {
+                assert!(steps.contains(part) && !steps.contains("iqn.a"), "{steps}");
+            }
+        }
+
+        let linux = steps("linux", false, change);
+        assert!(
+            linux.contains(&format!("nvme-eui.6{}\n", "0".repeat(31))) && !linux.contains("SECRET"),
+            "{linux}"
+        );
     }
 
     #[test]

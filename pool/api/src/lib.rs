@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 pub use access::{random_text, token_digest};
 use base::{Root, shell_command};
-pub use connection_steps::connection_steps;
+pub use connection_steps::{connection_steps, nvme_device};
 use operations::{
     COMMAND_TIMEOUT, ForeignPool, ListPools, ManageDisk, PoolDefinition, PoolKind, PoolRequest, SendCommand,
 };

@@ -112,9 +112,13 @@ fn cells(snapshot: &SnapshotView) -> [String; 7] {
 
 pub fn describe(snapshot: &SnapshotView) -> String {
     let [name, created, size, used, schedule, exclusive, locked] = cells(snapshot);
+    let (unit, device) = match snapshot.nvme {
+        Some(_) => ("namespace", pool_api::nvme_device(&snapshot.wwn)),
+        None => ("LUN", format!("/dev/disk/by-id/wwn-0x{}", snapshot.wwn)),
+    };
     let hosts =
-        snapshot.mappings.iter().map(|mapping| format!("{} (LUN {})", mapping.host, joined(mapping.lun)));
-    let device = (!snapshot.mappings.is_empty()).then(|| format!("/dev/disk/by-id/wwn-0x{}", snapshot.wwn));
+        snapshot.mappings.iter().map(|mapping| format!("{} ({unit} {})", mapping.host, joined(mapping.lun)));
+    let device = (!snapshot.mappings.is_empty()).then_some(device);
 
     fields([
         ("Snapshot", name),

@@ -395,7 +395,7 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
             text += "\nThis volume is writable for a group or for several hosts. Mount it on only one host at a time, unless it has a cluster file system.\n";
         }
 
-        if luns(&volume).last() > Some(&PORTABLE_LUN_MAX) {
+        if volume.nvme.is_none() && luns(&volume).last() > Some(&PORTABLE_LUN_MAX) {
             text += "\nWindows cannot use a LUN above 254, nor ESXi one above 1023. For a lower one, see `plinth host stale-luns`, and map the volume again with --lun.\n";
         }
 

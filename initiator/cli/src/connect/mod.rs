@@ -45,7 +45,7 @@ pub struct ConnectRequest {
 /// The host's disks, and what could not be set up.
 #[derive(Debug, Default, Serialize)]
 pub struct ConnectReport {
-    /// `open-iscsi` or `plinth`.
+    /// `open-iscsi` or `plinth`, or `nvme` for the kernel's NVMe host.
     pub initiator: &'static str,
     /// The disks of the targets.
     pub disks: Vec<ConnectedDisk>,
@@ -132,6 +132,17 @@ pub fn check_own_initiator(root: &Root) -> Result<String> {
     let db = Database::new(root);
     db.initiator_or_generated()?;
     Ok(initiator_name(&db, &[])?.name.to_string())
+}
+
+/// Whether an earlier request has connected this host to a target.
+pub fn has_targets(root: &Root) -> Result<bool> {
+    Ok(!records::known_targets(&Database::new(root).nodes(None)?.readable).is_empty())
+}
+
+/// Makes systemd start a unit now and at boot. It does not wait for the start.
+pub fn enable_and_start(t: &Terminal<'_>, unit: &str) -> Result<()> {
+    let systemctl = Programs::new(t).systemctl().context("systemd is not running")?;
+    programs::run(&systemctl, &["enable", "--now", "--no-block", unit])
 }
 
 fn describe(record: &NodeRecord) -> String {

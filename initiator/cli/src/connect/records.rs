@@ -197,7 +197,7 @@ impl Plan {
 }
 
 /// The targets that an earlier request has connected.
-fn known_targets(stored: &[StoredNode]) -> Vec<Target> {
+pub fn known_targets(stored: &[StoredNode]) -> Vec<Target> {
     let mut portals: BTreeMap<String, Vec<Portal>> = BTreeMap::new();
     for record in stored.iter().map(|old| &old.node) {
         if is_own(record) && record.starts(Startup::Automatic) {
