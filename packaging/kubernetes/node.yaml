@@ -12,7 +12,7 @@ spec:
       priorityClassName: system-node-critical
       nodeSelector: {"kubernetes.io/os":"linux"}
       tolerations: [{"operator":"Exists"}]
-      # The driver runs the host's iscsiadm and multipath, so sessions survive a restart of this pod.
+      # The driver runs the host's iscsiadm and multipath, and makes NVMe connections in the host's network, so sessions survive a restart of this pod.
       hostPID: true
       containers:
         - name: driver
@@ -21,6 +21,8 @@ spec:
           args:
             - --node=$(NODE)
             - --host-exec=nsenter --target 1 --mount --net --ipc
+            - --host-pid=1
+            - --transport=iscsi
             - --api=$(URLS)
             - --token-file=/api/token
             - --ca-file=/api/ca.crt

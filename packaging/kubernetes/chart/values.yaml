@@ -16,11 +16,13 @@ secrets:
   # With the key chap-secret.
   chap: plinth-chap
 
+# How nodes reach newly attached volumes: iscsi or nvme (NVMe/TCP). Attached volumes keep their transport.
+transport: iscsi
 # Give each node its own CHAP secret.
 perNodeChap: true
 # Let your own StorageClasses without a secret create hosts without CHAP. By default, they use secrets.chap.
 noChap: false
-# Use all addresses of a pool. With the kernel's initiator, each node must run multipathd.
+# With iSCSI, use all addresses of a pool. With the kernel's initiator, each node must run multipathd.
 multipath: false
 # Publish each pool's free space as a CSIStorageCapacity.
 capacity: true

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use pool_api::rest::Method;
-use pool_catalog::Limits;
-use pool_catalog::api::{MapOptions, NewVolume, PoolView, VolumeView};
+use pool_catalog::api::{MapOptions, NewVolume, NvmeView, PoolView, VolumeView};
+use pool_catalog::{Limits, Transport};
 use tonic::Status;
 
 use crate::CsiResult;
@@ -28,7 +28,10 @@ impl Controller {
     pub fn publish(&self, request: ControllerPublish) -> CsiResult<Published> {
         let ControllerPublish { volume_id, node_id, volume_capability, readonly, secrets } = request;
         let access = VolumeAccess::of(volume_capability.as_ref())?;
-        let node = ids::node(&node_id)?;
+        let (node_host, initiator) = ids::node(&node_id)?;
+        let transport = Transport::of(initiator);
+        let host = ids::transport_host(node_host, transport);
+        let node = (host.as_str(), initiator);
         let id = VolumeId::volume(&volume_id)?;
         let read_only = readonly || access.is_read_only;
 
@@ -44,7 +47,7 @@ impl Controller {
         let (host, _) = node;
         let is_new_mapping = mappings.iter().all(|mapping| mapping.host != host);
         let may_have_old_device = is_new_mapping && last_lun != 0;
-        if self.nodes_use_multipath && may_have_old_device {
+        if self.nodes_use_multipath && transport == Transport::Iscsi && may_have_old_device {
             // multipathd adds any disk with the volume's WWN to its old map, and the API does not say which LUNs were this volume's.
             self.await_release(&id.pool, node, self.stale_luns(&id.pool, node.1)?)?;
         }
@@ -72,13 +75,22 @@ impl Controller {
             volume = self.map_replay_copy(&id, host, volume.limits)?;
         }
 
-        let VolumeView { target, portals, lun, wwn, .. } = volume;
+        let VolumeView { target, portals, nvme, lun, wwn, .. } = volume;
+        let (target, portals) = match (transport, nvme) {
+            (Transport::Iscsi, _) => (target, portals),
+            (Transport::Nvme, Some(NvmeView { subsystem, portals })) => (subsystem, portals),
+            (Transport::Nvme, None) => {
+                return Err(Status::unavailable(format!("pool {} does not serve NVMe/TCP yet", id.pool)));
+            }
+        };
+
         let mut portals = portals.into_iter();
         let portal =
             portals.next().ok_or_else(|| Status::unavailable(format!("pool {} has no portal", id.pool)))?;
 
         let other_portals = portals.collect();
-        let address = LunAddress { target, portal, other_portals, id: LunId { wwn, lun }, chap, read_only };
+        let address =
+            LunAddress { target, portal, other_portals, id: LunId { wwn, lun, transport }, chap, read_only };
         Ok(Published { publish_context: address.to_context() })
     }
 
@@ -168,9 +180,7 @@ impl Controller {
     pub fn unpublish(&self, ControllerUnpublish { volume_id, node_id }: ControllerUnpublish) -> CsiResult {
         let Some(id) = found(VolumeId::volume(&volume_id))? else { return Ok(Empty {}) };
         let mut mappings = self.find(&id)?.map(|volume| volume.mappings).unwrap_or_default();
-        mappings.retain(|mapping| {
-            node_id.is_empty() || ids::node(&node_id).is_ok_and(|(host, _)| host == mapping.host)
-        });
+        mappings.retain(|mapping| node_id.is_empty() || ids::is_host_of(&node_id, &mapping.host));
 
         for mapping in mappings {
             if mapping.read_only {

@@ -23,12 +23,21 @@ const DEFAULT_SECRET_BYTES_MIN: usize = 12;
 const DIGEST_BYTES: usize = 16;
 const GENERATION_CHARS: usize = 8;
 
-fn digest(key: &str, purpose: &str, text: &str) -> String {
+fn hmac(key: &str, purpose: &str, text: &str) -> [u8; 32] {
     let mut mac = Hmac::<Sha256>::new_from_slice(key.as_bytes())
         .unwrap_or_else(|_| unreachable!("HMAC accepts keys of any length"));
 
     mac.update(format!("plinth-csi v1 {purpose} {text}").as_bytes());
-    base::hex::encode(&mac.finalize().into_bytes()[..DIGEST_BYTES])
+    mac.finalize().into_bytes().into()
+}
+
+fn digest(key: &str, purpose: &str, text: &str) -> String {
+    base::hex::encode(&hmac(key, purpose, text)[..DIGEST_BYTES])
+}
+
+/// The secret with which a node authenticates through NVMe/TCP.
+pub fn node_key(shared_secret: &str, salt: &str) -> nvme::Key {
+    nvme::Key::new(hmac(shared_secret, "nvme key", salt))
 }
 
 /// The secret with which a node logs in.

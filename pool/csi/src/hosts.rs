@@ -2,8 +2,8 @@
 
 use base::shell_command;
 use pool_api::rest::Method;
-use pool_catalog::Secret;
 use pool_catalog::api::{HostUpdate, HostView, NewHost};
+use pool_catalog::{Secret, Transport};
 use tonic::{Code, Status};
 
 use crate::CsiResult;
@@ -22,11 +22,19 @@ struct Credentials {
 }
 
 impl Credentials {
-    fn derive(host: &str, shared_secret: &str, key: Option<ChapKey>) -> Credentials {
+    fn derive((host, initiator): (&str, &str), shared_secret: &str, key: Option<ChapKey>) -> Credentials {
+        // The shared secret does not have the form that NVMe needs, so such a host's secret is always derived.
+        let is_nvme = Transport::of(initiator) == Transport::Nvme;
+        let key = key.or_else(|| is_nvme.then(|| ChapKey::from_secret(shared_secret)));
         let salt = key.as_ref().map(|key| key.salt(host));
 
+        let secret = match salt.as_deref() {
+            Some(salt) if is_nvme => chap::node_key(shared_secret, salt).reveal(),
+            salt => chap::node_secret(shared_secret, salt),
+        };
+
         Credentials {
-            secret: Secret(chap::node_secret(shared_secret, salt.as_deref())),
+            secret: Secret(secret),
             salt,
             group: key.map(|key| key.group(shared_secret)),
             is_default: false,
@@ -45,7 +53,11 @@ impl Controller {
     }
 
     /// The credentials for a StorageClass without a secret. `None` leaves an existing host as it is, and creates one without CHAP.
-    fn default_credentials(&self, name: &str, host: Option<&HostView>) -> CsiResult<Option<Credentials>> {
+    fn default_credentials(
+        &self,
+        (name, initiator): (&str, &str),
+        host: Option<&HostView>,
+    ) -> CsiResult<Option<Credentials>> {
         // A host outside these groups has no secret, or one that only its node knows.
         if host.map_or(self.allows_no_chap, |host| !host.chap || chap_group(host).is_none()) {
             return Ok(None);
@@ -54,7 +66,10 @@ impl Controller {
         match self.default_secret.read()? {
             Some(secret) => {
                 let key = self.chap_key()?.unwrap_or_else(|| ChapKey::from_secret(&secret));
-                Ok(Some(Credentials { is_default: true, ..Credentials::derive(name, &secret, Some(key)) }))
+                Ok(Some(Credentials {
+                    is_default: true,
+                    ..Credentials::derive((name, initiator), &secret, Some(key))
+                }))
             }
             None if host.is_some() => Ok(None),
             None => Err(Status::failed_precondition(format!(
@@ -73,8 +88,8 @@ impl Controller {
     ) -> CsiResult<ChapLogin> {
         let host: Option<HostView> = found(self.api.get(&format!("hosts/{name}?pool={pool}")))?;
         let credentials = match shared_secret {
-            Some(secret) => Some(Credentials::derive(name, secret, self.chap_key()?)),
-            None => self.default_credentials(name, host.as_ref())?,
+            Some(secret) => Some(Credentials::derive((name, initiator), secret, self.chap_key()?)),
+            None => self.default_credentials((name, initiator), host.as_ref())?,
         };
         let host = match host {
             Some(host) => host,
@@ -84,6 +99,10 @@ impl Controller {
         let problem = match credentials {
             _ if !host.initiators.contains(initiator) => {
                 format!("does not have the node's initiator {initiator}")
+            }
+            // The host had a secret, so the administrator has removed it, as a kernel without DH-HMAC-CHAP requires.
+            Some(_) if !host.chap && host.transport == Transport::Nvme && chap_group(&host).is_some() => {
+                return Ok(ChapLogin::default());
             }
             Some(_) if !host.chap => "does not require CHAP, but the StorageClass has a secret".to_owned(),
             Some(credentials) => return self.update_secret(pool, host, credentials),
@@ -134,8 +153,9 @@ impl Controller {
                 "a node keeps its old CHAP secret until it is drained and rebooted"
             );
 
-            // An earlier derived secret exists only in the node's iSCSI record.
-            return Ok(ChapLogin { user: current.is_none().then_some(host.name), ..ChapLogin::default() });
+            // An earlier derived secret exists only on the node.
+            let has_shared_secret = current.is_none() && host.transport == Transport::Iscsi;
+            return Ok(ChapLogin { user: has_shared_secret.then_some(host.name), ..ChapLogin::default() });
         }
 
         let update = HostUpdate {

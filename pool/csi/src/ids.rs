@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use pool_catalog::names;
+use anyhow::Context as _;
+use pool_catalog::{Transport, names};
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
@@ -14,6 +15,9 @@ const REPLAY_COPY_PREFIX: &str = "csi-replay.";
 /// The key of the CHAP secret in the secrets of publish and stage requests.
 pub const CHAP_SECRET: &str = "chap-secret";
 const DIGEST_BYTES: usize = 20;
+/// No node's name has an underscore, so this cannot produce another node's host.
+const NVME_HOST_SUFFIX: &str = "_nvme";
+const SHORT_DIGEST_BYTES: usize = 8;
 
 pub fn required<'a>(field: &str, value: &'a str) -> CsiResult<&'a str> {
     Some(value)
@@ -77,6 +81,35 @@ impl fmt::Display for VolumeId {
     }
 }
 
+/// The HOST in a node's ID.
+pub fn node_host(prefix: &str, node: &str) -> anyhow::Result<String> {
+    anyhow::ensure!(!node.is_empty(), "--node must not be empty");
+    let host = object_name(prefix, node);
+
+    names::check("host", &host).context("invalid --host-prefix")?;
+    Ok(host)
+}
+
+/// The name of a node's host in the pools. A node has one host for each transport, so that it keeps its volumes when it switches.
+pub fn transport_host(host: &str, transport: Transport) -> String {
+    let bytes_max = names::NAME_BYTES_MAX - NVME_HOST_SUFFIX.len();
+
+    match transport {
+        Transport::Iscsi => host.to_owned(),
+        Transport::Nvme if host.len() <= bytes_max => format!("{host}{NVME_HOST_SUFFIX}"),
+        // The start remains, because a token may be limited to a prefix.
+        Transport::Nvme => {
+            let digest = base::hex::encode(&Sha256::digest(host)[..SHORT_DIGEST_BYTES]);
+            format!("{host:.0$}{digest}{NVME_HOST_SUFFIX}", bytes_max - digest.len())
+        }
+    }
+}
+
+/// Whether a host belongs to the node with this ID. Kubernetes sends the node's current ID, even for an earlier attachment.
+pub fn is_host_of(node_id: &str, name: &str) -> bool {
+    node(node_id).is_ok_and(|(host, _)| name == host || name == transport_host(host, Transport::Nvme))
+}
+
 /// Splits `HOST/INITIATOR`. The ID has both, so that two nodes with the same initiator name are not mistaken for one.
 pub fn node(id: &str) -> CsiResult<(&str, &str)> {
     let parts =
@@ -84,4 +117,24 @@ pub fn node(id: &str) -> CsiResult<(&str, &str)> {
     parts.ok_or_else(|| {
         Status::not_found(format!("there is no node {id:?}; an ID has the form HOST/INITIATOR"))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_owns_the_hosts_of_both_transports() {
+        for id in ["csi-a/iqn.a", "csi-a/nqn.a"] {
+            assert!(is_host_of(id, "csi-a") && is_host_of(id, "csi-a_nvme") && !is_host_of(id, "csi-b_nvme"));
+        }
+    }
+
+    #[test]
+    fn long_nvme_host_names_are_valid_and_distinct() {
+        let [a, b] =
+            ["a", "b"].map(|end| transport_host(&format!("csi-{}{end}", "x".repeat(58)), Transport::Nvme));
+
+        assert!(a != b && a.starts_with("csi-") && names::check("host", &a).is_ok(), "{a}");
+    }
 }

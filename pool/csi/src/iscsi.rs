@@ -28,6 +28,24 @@ fn may_be_stale(disk: &Disk) -> bool {
     !disk.is_kernel_iscsi() && fs::File::open(disk.path()).and_then(|device| device.sync_all()).is_err()
 }
 
+pub fn initiator_name(root: &Root) -> anyhow::Result<String> {
+    let advice = || {
+        format!(
+            "cannot read an InitiatorName from {NAME_FILE}; install and start an iSCSI initiator on this node"
+        )
+    };
+
+    let text = base::text::file_text(&fs::read(root.join(NAME_FILE)).with_context(advice)?);
+    let name = text.lines().rev().find_map(|line| line.trim().strip_prefix("InitiatorName="));
+
+    Ok(name.with_context(advice)?.trim().to_ascii_lowercase())
+}
+
+/// Whether a disk may belong to some mapping of the volume with this WWN. Plinth's initiator does not reveal the WWN of an earlier one.
+pub fn may_have_wwn(disk: &Disk, wwn: &str) -> bool {
+    disk.has_wwn(wwn) || map_wwn(disk).as_deref() == Some(wwn) || may_be_stale(disk)
+}
+
 pub struct Initiator {
     root: Root,
     pub logins: Logins,
@@ -47,19 +65,6 @@ impl Initiator {
             devices: RwLock::default(),
             uses_multipath,
         }
-    }
-
-    pub fn name(&self) -> anyhow::Result<String> {
-        let advice = || {
-            format!(
-                "cannot read an InitiatorName from {NAME_FILE}; install and start an iSCSI initiator on this node"
-            )
-        };
-
-        let text = base::text::file_text(&fs::read(self.root.join(NAME_FILE)).with_context(advice)?);
-        let name = text.lines().rev().find_map(|line| line.trim().strip_prefix("InitiatorName="));
-
-        Ok(name.with_context(advice)?.trim().to_ascii_lowercase())
     }
 
     pub fn kernel_sessions(&self, target: &str) -> CsiResult<Vec<KernelSession>> {
@@ -145,12 +150,6 @@ impl Initiator {
         Ok(paths.iter().all(|path| path.is_lun(id)))
     }
 
-    /// Whether a disk belongs to an earlier mapping of the volume. Plinth's initiator does not reveal the WWN of such a disk.
-    pub fn is_outdated(&self, disk: &Disk, id: &LunId) -> CsiResult<bool> {
-        let has_wwn = disk.has_wwn(&id.wwn) || map_wwn(disk).as_ref() == Some(&id.wwn);
-        Ok(!self.is_disk_of(disk, id)? && (has_wwn || may_be_stale(disk)))
-    }
-
     pub fn attach(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<Disk> {
         self.logins.log_in(address, secrets)?;
         let needs_map = self.uses_multipath && !self.kernel_sessions(&address.target)?.is_empty();
@@ -214,19 +213,13 @@ impl Initiator {
 
         if disk.mapper_uuid().is_some() {
             for path in &paths {
-                wait_for_size(path, bytes)?;
+                path.wait_for_size(bytes)?;
             }
             self.multipath.resize(disk)?;
         } else if paths.is_empty() {
             self.logins.rescan_all()?;
         }
 
-        wait_for_size(disk, bytes)
+        disk.wait_for_size(bytes)
     }
-}
-
-fn wait_for_size(disk: &Disk, bytes: i64) -> CsiResult<i64> {
-    wait_for(&format!("{} to grow to {bytes} bytes", disk.path()), || {
-        Ok(Some(disk.size_bytes()?).filter(|size| *size >= bytes))
-    })
 }

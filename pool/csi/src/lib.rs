@@ -3,10 +3,12 @@
 //! ```text
 //!   Kubernetes ─ gRPC ─▶ server ─┬─▶ controller, attachments, hosts, snapshots ─▶ rest ─▶ the REST API of any node
 //!                                └─▶ node ─┬─▶ iscsi ─▶ sysfs, login, multipath ─▶ the host's iscsiadm and multipathd
+//!                                          ├─▶ nvme_host ─▶ the kernel's NVMe host
 //!                                          └─▶ staging, file_system ─▶ contents, mounts, mkfs, e2fsck
 //! ```
 //!
-//! The driver has no database. Its state is in the pool's catalog, the kernel's mount table and the staging directories.
+//! The driver has no database. Its state is in the pool's catalog, the kernel's mount table and the staging directories. A node
+//! also saves its NVMe secrets, as an iSCSI initiator does in its records.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -28,6 +30,7 @@ pub mod messages;
 mod mounts;
 mod multipath;
 mod node;
+mod nvme_host;
 mod pool_status;
 mod programs;
 mod rest;
@@ -42,8 +45,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::Root;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Parser};
+use linux::nvme::Fabrics;
 use pool_api::rest::{RestClient, base_url};
+use pool_catalog::Transport;
 use runtime::service;
 use tool::{ExitError, Terminal};
 
@@ -91,10 +98,17 @@ struct Arguments {
     /// The command that runs a program on the host, such as nsenter with its options
     #[arg(long, value_name = "COMMAND", requires = "node")]
     host_exec: Option<String>,
+    /// A process of the host, such as 1. NVMe/TCP uses its network and its files, instead of those of the driver's container
+    #[arg(long, value_name = "PID", requires = "node")]
+    host_pid: Option<u32>,
+    /// How this node reaches the volumes that are attached from now on. Attached volumes keep their transport
+    #[arg(long, default_value = "iscsi", requires = "node")]
+    #[arg(value_parser = PossibleValuesParser::new(["iscsi", "nvme"]).map(|name| if name == "nvme" { Transport::Nvme } else { Transport::Iscsi }))]
+    transport: Transport,
     /// The whole command for the host's iscsiadm, from open-iscsi or Plinth [default: iscsiadm, through --host-exec]
     #[arg(long, value_name = "COMMAND", requires = "node")]
     iscsiadm: Option<String>,
-    /// Log in to all addresses of a pool. Give it to the controller and to all nodes. With the kernel's initiator, each host must run multipathd
+    /// With iSCSI, log in to all addresses of a pool. Give it to the controller and to all nodes. With the kernel's initiator, each host must run multipathd
     #[arg(long, requires = "api")]
     multipath: bool,
     /// How often this node releases the LUNs of detached volumes, for which it needs --api. With --multipath, the default is 5
@@ -110,7 +124,7 @@ impl Arguments {
 
     fn node_service(
         &self,
-        root: &base::Root,
+        root: &Root,
         api: Option<Arc<rest::PoolApi>>,
     ) -> anyhow::Result<Option<node::NodeService>> {
         let Some(name) = &self.node else { return Ok(None) };
@@ -118,13 +132,31 @@ impl Arguments {
         let iscsiadm = self.iscsiadm.clone().unwrap_or_else(|| format!("{host_exec} iscsiadm"));
 
         let logins = login::Logins::new(HostCommand(iscsiadm), self.multipath, self.default_secret());
-        let initiator = iscsi::Initiator::new(root, logins, HostCommand(host_exec), self.multipath);
-        node::NodeService::new(self.host_prefix.as_deref().unwrap_or_default(), name, initiator, api)
-            .map(Some)
+        let initiator = iscsi::Initiator::new(root, logins, HostCommand(host_exec.clone()), self.multipath);
+
+        let host = ids::node_host(self.host_prefix.as_deref().unwrap_or_default(), name)?;
+        let process = self.host_pid.map(|pid| root.join(format!("/proc/{pid}")));
+        let files = process.as_ref().map_or_else(|| root.clone(), |process| Root::new(process.join("root")));
+        let fabrics = Fabrics::new(root, process.map(|process| process.join("ns/net")));
+        let nvme_name = ids::transport_host(&host, Transport::Nvme);
+        let nvme = nvme_host::NvmeHost::new(fabrics, files.clone(), HostCommand(host_exec), nvme_name);
+
+        // With NVMe/TCP, a node needs no iSCSI name. It has one if it may still have volumes from before the switch.
+        let (name, iscsi_name) = match self.transport {
+            Transport::Iscsi => iscsi::initiator_name(root).map(|name| (name.clone(), Some(name)))?,
+            Transport::Nvme => (nvme.name()?, iscsi::initiator_name(&files).ok()),
+        };
+
+        Ok(Some(node::NodeService::new(
+            node::NodeNames { host, initiator: name, iscsi: iscsi_name },
+            initiator,
+            nvme,
+            api,
+        )))
     }
 }
 
-fn run(arguments: &Arguments, root: &base::Root) -> anyhow::Result<()> {
+fn run(arguments: &Arguments, root: &Root) -> anyhow::Result<()> {
     service::logging::start(false);
     if let Some(path) = &arguments.chap_key_file {
         chap::ChapKey::read(path)?;

@@ -58,7 +58,7 @@ impl Logins {
         Logins { iscsiadm, uses_all_portals, default_secret, failures: Mutex::default() }
     }
 
-    fn shared_secret(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<Option<String>> {
+    pub fn shared_secret(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<Option<String>> {
         if !address.chap.uses_default_secret {
             return Ok(secrets.get(CHAP_SECRET).cloned());
         }

@@ -56,8 +56,16 @@ impl Mount {
     }
 
     pub fn disk(&self) -> CsiResult<Disk> {
-        let MountEntry { number, at, .. } = &self.entry;
-        let disk = if self.is_file_system() { Disk::with_number(*number) } else { Disk::at(at) };
+        let MountEntry { number, at, root, .. } = &self.entry;
+
+        // The kernel removes the NVMe disk of an unmapped volume at once, and may give its number to another volume's.
+        let is_removed =
+            root.to_str().is_some_and(|name| name.starts_with("/nvme") && name.ends_with("//deleted"));
+        let disk = match self.is_file_system() {
+            true => Disk::with_number(*number),
+            false if is_removed => Err(ErrorKind::NotFound.into()),
+            false => Disk::at(at),
+        };
 
         disk.map_err(|error| file_error(&at.to_string_lossy())(format!("cannot find its disk: {error}")))
     }

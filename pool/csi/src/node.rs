@@ -3,31 +3,42 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use anyhow::Context as _;
 use base::lock;
-use pool_catalog::api::{PoolView, VolumeView};
+use pool_catalog::Transport;
+use pool_catalog::api::{HostView, PoolView, VolumeView};
 use tonic::Status;
 
 use crate::CsiResult;
 use crate::access::VolumeAccess;
-use crate::address::LunAddress;
+use crate::address::{LunAddress, LunId};
+use crate::chap;
 use crate::contents::VolumeContents;
 use crate::file_system::{self, FileSystemFault};
-use crate::ids::{self, VolumeId, required};
-use crate::iscsi::Initiator;
+use crate::ids::{VolumeId, required};
+use crate::iscsi::{self, Initiator};
 use crate::messages::{
     Empty, Expanded, NodeExpand, NodePublish, NodeStage, StringMap, VolumePath, VolumeStats,
 };
 use crate::mounts::{self, Mount};
+use crate::nvme_host::NvmeHost;
 use crate::rest::PoolApi;
 use crate::staging::StagingDirectory;
 use crate::sysfs::Disk;
 use crate::volume_stats::volume_stats;
 
+pub struct NodeNames {
+    /// See [`crate::ids::transport_host`].
+    pub host: String,
+    /// The iSCSI name or NQN for new attachments.
+    pub initiator: String,
+    pub iscsi: Option<String>,
+}
+
+/// A node serves both transports, because each volume keeps the one with which it was attached.
 pub struct NodeService {
-    pub id: String,
-    pub initiator_name: String,
+    pub names: NodeNames,
     pub initiator: Initiator,
+    pub nvme: NvmeHost,
     api: Option<Arc<PoolApi>>,
     /// The volumes, paths, LUNs and WWNs with a request in progress. Kubernetes repeats a request that takes too long.
     busy: Mutex<BTreeSet<String>>,
@@ -65,23 +76,16 @@ fn not_mounted(path: &str) -> Status {
 
 impl NodeService {
     pub fn new(
-        host_prefix: &str,
-        name: &str,
+        names: NodeNames,
         initiator: Initiator,
+        nvme: NvmeHost,
         api: Option<Arc<PoolApi>>,
-    ) -> anyhow::Result<NodeService> {
-        anyhow::ensure!(!name.is_empty(), "--node must not be empty");
-        let host = ids::object_name(host_prefix, name);
-        pool_catalog::names::check("host", &host).context("invalid --host-prefix")?;
+    ) -> NodeService {
+        NodeService { names, initiator, nvme, api, busy: Mutex::default() }
+    }
 
-        let initiator_name = initiator.name()?;
-        Ok(NodeService {
-            id: format!("{host}/{initiator_name}"),
-            initiator_name,
-            initiator,
-            api,
-            busy: Mutex::default(),
-        })
+    pub fn id(&self) -> String {
+        format!("{}/{}", self.names.host, self.names.initiator)
     }
 
     fn lock_request(&self, object: &str) -> CsiResult<RequestGuard<'_>> {
@@ -141,10 +145,56 @@ impl NodeService {
         }
     }
 
+    fn is_disk_of(&self, disk: &Disk, id: &LunId) -> CsiResult<bool> {
+        match id.transport {
+            Transport::Iscsi => self.initiator.is_disk_of(disk, id),
+            Transport::Nvme => self.nvme.is_disk_of(disk, id),
+        }
+    }
+
+    /// Whether a disk belongs to an earlier mapping of the volume, which may have had the other transport.
+    fn is_outdated(&self, disk: &Disk, id: &LunId) -> CsiResult<bool> {
+        if self.is_disk_of(disk, id)? {
+            return Ok(false);
+        }
+
+        Ok(match self.nvme.namespace_of(disk)? {
+            Some(namespace) => namespace.path.has_wwn(&id.wwn),
+            None => iscsi::may_have_wwn(disk, &id.wwn),
+        })
+    }
+
+    fn attach(
+        &self,
+        StagedVolume { id, address, .. }: &StagedVolume<'_>,
+        secrets: &StringMap,
+    ) -> CsiResult<Disk> {
+        if address.id.transport == Transport::Iscsi {
+            return self.initiator.attach(address, secrets);
+        }
+
+        let shared_secret = self.initiator.logins.shared_secret(address, secrets)?;
+        let key =
+            shared_secret.zip(address.chap.salt.as_ref()).map(|(secret, salt)| chap::node_key(&secret, salt));
+
+        self.nvme.attach(address, key, |host| {
+            let Some(api) = &self.api else { return Ok(false) };
+            Ok(!api.get::<HostView>(&format!("hosts/{host}?pool={}", VolumeId::volume(id)?.pool))?.chap)
+        })
+    }
+
+    /// Waits until a disk has at least `bytes`, and returns its size.
+    fn grow(&self, disk: &Disk, bytes: i64) -> CsiResult<i64> {
+        let Some(namespace) = self.nvme.namespace_of(disk)? else { return self.initiator.grow(disk, bytes) };
+
+        self.nvme.rescan(&namespace.subsystem)?;
+        disk.wait_for_size(bytes)
+    }
+
     /// Whether `mount` is this volume in the requested mode.
     fn is_mount_of(&self, mount: &Mount, volume: &StagedVolume<'_>) -> CsiResult<bool> {
         Ok(mount.is_file_system() == volume.access.mount.is_some()
-            && self.initiator.is_disk_of(&mount.disk()?, &volume.address.id)?)
+            && self.is_disk_of(&mount.disk()?, &volume.address.id)?)
     }
 
     fn mount(&self, volume: &StagedVolume<'_>, disk: &Disk) -> CsiResult<()> {
@@ -178,7 +228,9 @@ impl NodeService {
         }
 
         for id in &records {
-            self.initiator.detach(id)?;
+            if id.transport == Transport::Iscsi {
+                self.initiator.detach(id)?;
+            }
             directory.remove_record(id)?;
         }
         Ok(())
@@ -188,10 +240,13 @@ impl NodeService {
     fn tear_down_outdated(&self, volume: &StagedVolume<'_>) -> CsiResult<()> {
         let StagedVolume { directory, address, .. } = volume;
         let Some(mount) = directory.mount()? else { return Ok(()) };
-        if let Ok(disk) = mount.disk()
-            && !self.initiator.is_outdated(&disk, &address.id)?
-        {
-            return Ok(());
+        if let Ok(disk) = mount.disk() {
+            if !self.is_outdated(&disk, &address.id)? {
+                return Ok(());
+            }
+
+            // Its last writes, and so the unmount, would otherwise wait for a storage node that is down.
+            self.nvme.drop_disk(&disk)?;
         }
 
         if let Some(published) = mount.published_copy()? {
@@ -233,7 +288,7 @@ impl NodeService {
         }
 
         directory.add_record(&volume.address.id)?;
-        let attached = self.initiator.attach(&volume.address, &request.secrets);
+        let attached = self.attach(&volume, &request.secrets);
         let result = attached.and_then(|disk| self.mount(&volume, &disk));
 
         // kubelet does not unstage a volume whose staging has failed.
@@ -287,7 +342,7 @@ impl NodeService {
 
         // If the mount fails, the record makes the next request try again.
         if directory.records()?.contains(&address.id) {
-            self.mount(volume, &self.initiator.attach(address, &StringMap::new())?)?;
+            self.mount(volume, &self.attach(volume, &StringMap::new())?)?;
         }
         Ok(())
     }
@@ -351,7 +406,7 @@ impl NodeService {
         // The path is that of either a pod or the staging directory.
         let mount = StagingDirectory { path }.mount()?.ok_or_else(|| not_mounted(path))?;
         let required_bytes = request.capacity_range.as_ref().map_or(0, |range| range.required_bytes);
-        let capacity_bytes = self.initiator.grow(&mount.disk()?, required_bytes)?;
+        let capacity_bytes = self.grow(&mount.disk()?, required_bytes)?;
 
         if mount.is_file_system() {
             // The pod's mount may be read-only.
@@ -371,7 +426,7 @@ impl NodeService {
 
         // Requests must not pile up behind a file system that hangs.
         let _guard = self.lock_request(required("the volume path", path)?)?;
-        volume_stats(&Mount::at(path)?.ok_or_else(|| not_mounted(path))?)
+        volume_stats(&Mount::at(path)?.ok_or_else(|| not_mounted(path))?, &self.nvme)
     }
 }
 

@@ -65,7 +65,7 @@ impl Driver {
     fn node_info(&self) -> CsiResult<NodeInfo> {
         let (key, value) = TOPOLOGY_SEGMENT;
         let topology = self.has_topology.then(|| Topology { segments: [(key.into(), value.into())].into() });
-        Ok(NodeInfo { node_id: self.node()?.id.clone(), topology })
+        Ok(NodeInfo { node_id: self.node()?.id(), topology })
     }
 }
 

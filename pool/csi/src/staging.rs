@@ -6,12 +6,19 @@
 use std::fs::{self, File};
 use std::io::ErrorKind;
 
+use pool_catalog::Transport;
+
 use crate::CsiResult;
 use crate::address::LunId;
 use crate::mounts::{self, Mount};
 use crate::programs::{file_error, run};
 
-const RECORD_PREFIX: &str = "lun.v1.";
+fn record_prefix(transport: Transport) -> &'static str {
+    match transport {
+        Transport::Iscsi => "lun.v1.",
+        Transport::Nvme => "namespace.v1.",
+    }
+}
 
 pub struct StagingDirectory<'a> {
     pub path: &'a str,
@@ -45,8 +52,8 @@ impl StagingDirectory<'_> {
         mounts::unbind(&device_file)
     }
 
-    fn record_file(&self, LunId { wwn, lun }: &LunId) -> String {
-        format!("{}/{RECORD_PREFIX}{wwn}.{lun}", self.path)
+    fn record_file(&self, LunId { wwn, lun, transport }: &LunId) -> String {
+        format!("{}/{}{wwn}.{lun}", self.path, record_prefix(*transport))
     }
 
     /// The recorded LUNs. As for all uses of the records, no file system may be mounted over them.
@@ -57,8 +64,10 @@ impl StagingDirectory<'_> {
         };
 
         let parse = |name: &str| {
-            let (wwn, lun) = name.strip_prefix(RECORD_PREFIX)?.split_once('.')?;
-            Some(LunId { wwn: wwn.to_owned(), lun: lun.parse().ok()? })
+            [Transport::Iscsi, Transport::Nvme].into_iter().find_map(|transport| {
+                let (wwn, lun) = name.strip_prefix(record_prefix(transport))?.split_once('.')?;
+                Some(LunId { wwn: wwn.to_owned(), lun: lun.parse().ok()?, transport })
+            })
         };
 
         let mut records = Vec::new();

@@ -9,7 +9,7 @@ use base::Root;
 
 use crate::CsiResult;
 use crate::address::LunId;
-use crate::programs::file_error;
+use crate::programs::{file_error, wait_for};
 
 /// The kernel's numbers for LUNs above 255 include this bit.
 const FLAT_SPACE_ADDRESSING: u16 = 0x4000;
@@ -80,6 +80,10 @@ impl Disk {
         fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).map(Disk)
     }
 
+    pub fn named(name: &str) -> io::Result<Disk> {
+        fs::canonicalize(format!("/sys/block/{name}")).map(Disk)
+    }
+
     /// The device that a device file refers to.
     pub fn at(path: &Path) -> io::Result<Disk> {
         let file = fs::metadata(path)?;
@@ -120,6 +124,17 @@ impl Disk {
     pub fn size_bytes(&self) -> CsiResult<i64> {
         let text = attribute(&self.0, "size").map_err(file_error(&self.path()))?;
         Ok(text.parse::<i64>().map_err(file_error(&self.path()))? * 512)
+    }
+
+    /// Waits until it has at least `bytes`, and returns its size.
+    pub fn wait_for_size(&self, bytes: i64) -> CsiResult<i64> {
+        wait_for(&format!("{} to grow to {bytes} bytes", self.path()), || {
+            Ok(Some(self.size_bytes()?).filter(|size| *size >= bytes))
+        })
+    }
+
+    pub fn is_nvme(&self) -> bool {
+        self.name().starts_with("nvme")
     }
 
     /// Whether the kernel has finished adding the device.

@@ -7,13 +7,14 @@ use crate::file_system::FileSystemFault;
 use crate::messages::{VolumeCondition, VolumeStats, VolumeUsage};
 use crate::mounts::Mount;
 use crate::multipath::is_fenced;
+use crate::nvme_host::NvmeHost;
 use crate::programs::file_error;
 use crate::sysfs::Disk;
 
 const UNIT_BYTES: i32 = 1;
 const UNIT_INODES: i32 = 2;
 
-pub fn volume_stats(mount: &Mount) -> CsiResult<VolumeStats> {
+pub fn volume_stats(mount: &Mount, nvme: &NvmeHost) -> CsiResult<VolumeStats> {
     // kubelet ignores a reply without any usage.
     let size_only = |total| vec![VolumeUsage { total, unit: UNIT_BYTES, ..VolumeUsage::default() }];
     let Some(disk) = mount.disk().ok().filter(|disk| !is_fenced(disk)) else {
@@ -21,13 +22,21 @@ pub fn volume_stats(mount: &Mount) -> CsiResult<VolumeStats> {
         return Ok(VolumeStats { usage: size_only(0), condition: Some(condition) });
     };
 
-    let paths = disk.paths()?;
-    let failed = paths.iter().filter(|path| !path.is_running()).count();
-    let is_unreachable = failed > 0 && failed == paths.len();
-    let mut problems = Vec::new();
+    let (paths, failed, is_unreachable) = match nvme.namespace_of(&disk)? {
+        Some(namespace) => (namespace.paths, namespace.paths - namespace.live_paths, !namespace.is_reachable),
+        None => {
+            let paths = disk.paths()?;
+            let failed = paths.iter().filter(|path| !path.is_running()).count();
+            (paths.len(), failed, failed > 0 && failed == paths.len())
+        }
+    };
 
+    let mut problems = Vec::new();
     if failed > 0 {
-        problems.push(format!("{failed} of {} paths to the pool have failed", paths.len()));
+        problems.push(format!("{failed} of {paths} paths to the pool have failed"));
+    }
+    if is_unreachable && failed < paths {
+        problems.push("no connected storage node serves the pool".to_owned());
     }
 
     // Accessing the file system could block until the pool returns.

@@ -15,7 +15,7 @@ spec:
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
       {{- include "plinth.podSettings" (dict "values" .Values "own" .Values.node) | nindent 6 }}
-      # The driver runs the host's iscsiadm and multipath, so sessions survive a restart of this pod.
+      # The driver runs the host's iscsiadm and multipath, and makes NVMe connections in the host's network, so sessions survive a restart of this pod.
       hostPID: true
       containers:
         - name: driver
@@ -23,6 +23,8 @@ spec:
           args:
             - --node=$(NODE)
             - --host-exec=nsenter --target 1 --mount --net --ipc
+            - --host-pid=1
+            - --transport={{ .Values.transport }}
             - --api=$(URLS)
             - --token-file=/api/token
             - --ca-file=/api/ca.crt
@@ -48,7 +50,9 @@ spec:
             - {name: kubelet, mountPath: {{ $kubelet }}, mountPropagation: Bidirectional}
             - {name: dev, mountPath: /dev}
             - {name: sys, mountPath: /sys}
+            {{- if eq .Values.transport "iscsi" }}
             - {name: iscsi, mountPath: /etc/iscsi, readOnly: true}
+            {{- end }}
             - {name: api, mountPath: /api, readOnly: true}
             - {name: chap, mountPath: /chap, readOnly: true}
         - name: registrar
@@ -67,6 +71,8 @@ spec:
         - {name: kubelet, hostPath: {path: {{ $kubelet }}, type: Directory}}
         - {name: dev, hostPath: {path: /dev, type: Directory}}
         - {name: sys, hostPath: {path: /sys, type: Directory}}
+        {{- if eq .Values.transport "iscsi" }}
         - {name: iscsi, hostPath: {path: /etc/iscsi, type: Directory}}
+        {{- end }}
         - {name: api, secret: {secretName: {{ .Values.secrets.node | quote }}}}
         - {name: chap, secret: {secretName: {{ .Values.secrets.chap | quote }}, optional: true}}
