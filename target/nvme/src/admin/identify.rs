@@ -106,7 +106,7 @@ fn io_controller(controller: &Controller) -> Page {
     page.set(76, [0b1011]) // CMIC: several ports and controllers, and ANA
         .set(258, [3]) // ACL
         .set(260, [0b11, 0b110]) // FRMW: one read-only slot. LPA: the effects log too.
-        .set(342, [10, 0b0100_0101]) // ANATT. ANACAP: optimized and inaccessible, in fixed groups.
+        .set(342, [10, 0b101]) // ANATT. ANACAP: optimized and inaccessible.
         .set(344, ANA_GROUP.to_le_bytes()) // ANAGRPMAX
         .set(348, [1]) // NANAGRPID
         .set(512, [0x66, 0x44]) // SQES, CQES
