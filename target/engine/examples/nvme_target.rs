@@ -64,7 +64,9 @@ fn main() -> Result<()> {
         addresses,
         hosts: hosts.into(),
         is_ready: true,
+        ..Subsystem::default()
     };
+    subsystem.size_lease.set(base::Mono::NEVER);
 
     let config =
         NvmeConfig { subsystems: [(nvme::subsystem_of(TARGET), subsystem)].into(), ..NvmeConfig::default() };

@@ -49,7 +49,7 @@ pub mod tgtd;
 pub use activity::{ActivityMonitor, LunActivity, TargetActivity, TrafficTotals};
 pub use engine::{
     Admission, FenceError, HolderState, Keeper, Keepers, KeepingPool, KeptCallback, KeptState, LoginGate,
-    NvmeConfig, ServiceCluster, ServiceTargets, Subsystem,
+    NvmeConfig, ServiceCluster, ServiceTargets, SizeLease, Subsystem,
 };
 
 /// The directory for the state of LUNs that are not clustered. Each file's name starts with the LUN's NAA designator.

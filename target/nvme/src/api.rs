@@ -120,6 +120,8 @@ pub trait Directory {
     fn path_state(&self, controller: &Controller, secret: Option<&Key>) -> PathState;
     /// Whether a path that is serving may go on. This is the part of its state that changes without notice.
     fn has_lease(&self, controller: &Controller) -> bool;
+    /// Whether the sizes of a controller's namespaces include every acknowledged change.
+    fn knows_sizes(&self, controller: &Controller) -> bool;
 
     /// Creates a controller with an unused ID, unless there are too many.
     fn add_controller(&mut self, identity: ControllerIdentity) -> Option<Arc<Controller>>;

@@ -39,6 +39,8 @@ struct Queues {
     count: u16,
     /// A bit for each number that is in use.
     connected: u64,
+    /// The part of `connected` that the host has given up, but whose tasks may still be running.
+    ending: u64,
 }
 
 /// An association between a host and a subsystem.
@@ -74,7 +76,7 @@ impl Controller {
             expiry: AtomicU64::new(Mono::NEVER.as_nanos()),
             timeout_ms: AtomicU32::new(0),
             is_shut_down: AtomicBool::new(false),
-            queues: Mutex::new(Queues { count: 1, connected: 0 }),
+            queues: Mutex::new(Queues { count: 1, connected: 0, ending: 0 }),
         }
     }
 
@@ -109,9 +111,10 @@ impl Controller {
             return false;
         }
 
+        let connected = queues.connected;
         self.is_shut_down.fetch_and(!is_enabled, Ordering::AcqRel);
         self.epoch.fetch_add(1, Ordering::AcqRel);
-        std::mem::take(&mut queues.connected) != 0
+        std::mem::replace(&mut queues.ending, connected) != connected
     }
 
     pub(crate) fn mark_shut_down(&self) {
@@ -152,17 +155,22 @@ impl Controller {
     /// Sets the number of I/O queues. Fails once one has connected.
     pub(crate) fn set_queue_count(&self, count: u16) -> bool {
         let mut queues = base::lock(&self.queues);
-        if queues.connected == 0 {
+        let is_unused = queues.connected == queues.ending;
+        if is_unused {
             queues.count = count;
         }
 
-        queues.connected == 0
+        is_unused
     }
 
-    /// Gives `number` to an I/O queue of `epoch`. Fails if another one has it.
+    /// Gives `number` to an I/O queue of `epoch`. Fails if another one has it. It also fails while any queue is ending, because the
+    /// executor does not order the writes of one nexus, so a retry could overtake its original.
     pub(crate) fn claim_queue(&self, epoch: u32, number: u16) -> bool {
         let mut queues = base::lock(&self.queues);
-        let is_free = epoch == self.epoch() && number <= queues.count && queues.connected & 1 << number == 0;
+        let is_free = epoch == self.epoch()
+            && number <= queues.count
+            && queues.connected & 1 << number == 0
+            && queues.ending == 0;
         if is_free {
             queues.connected |= 1 << number;
         }
@@ -170,10 +178,14 @@ impl Controller {
         is_free
     }
 
-    pub(crate) fn release_queue(&self, epoch: u32, number: u16) {
+    pub(crate) fn mark_queue_ending(&self, number: u16) {
+        base::lock(&self.queues).ending |= 1 << number;
+    }
+
+    /// Frees the number of a queue whose last task has ended.
+    pub(crate) fn release_queue(&self, number: u16) {
         let mut queues = base::lock(&self.queues);
-        if epoch == self.epoch() {
-            queues.connected &= !(1 << number);
-        }
+        queues.connected &= !(1 << number);
+        queues.ending &= !(1 << number);
     }
 }

@@ -18,8 +18,9 @@
 //!
 //! 1. Each queue proves a secret itself. Until then, it can neither use nor disturb a controller.
 //! 2. A command is completed only after its task has ended, so a write cannot land after the host's retry on another path.
-//! 3. A host that loses its admin queue retries without a completion. It does so only after the keep-alive timeout, from which on
-//!    the controller starts no command. The executor orders the writes that have already started.
+//! 3. A host that gives a controller up retries without a completion. It does so after the keep-alive timeout, from which on the
+//!    controller starts no command, or after closing its connections, which the executor checks before it submits a write. The
+//!    executor also orders the writes that have already started.
 //! 4. No refusal of a Connect sets Do Not Retry, which would make Linux remove the host's disks.
 //! 5. Each [`Action::Attach`] is followed by one [`Action::Detach`], after the queue's last task.
 //! 6. The memory that a host can occupy is bounded by the constants in `limits`.

@@ -187,7 +187,7 @@ fn reservation_belongs_to_a_host_on_all_of_its_paths() {
     );
     assert_eq!((report[66], number(&report, 72, 8), &report[80..96]), (1, 0xb, &[0x1d; 16][..]));
 
-    assert_eq!(status(&mut b, Command::reservation(0x15, 1, 1, &[0xb])), 0);
+    assert_eq!(status(&mut b, Command::reservation(0x15, 1, 1, &[0xb, 0])), 0);
     assert_eq!(status(&mut a, write()), 0);
 }
 

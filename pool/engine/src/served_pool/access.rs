@@ -38,14 +38,22 @@ struct Gate {
     enforced: Mutex<Enforced>,
 }
 
+impl Gate {
+    fn agrees_with(&self, snapshot: Option<Arc<Snapshot>>, initiator: &str) -> bool {
+        let initiator: String = base::text::folded(initiator).collect();
+        let Enforced { address, copy } = &*lock(&self.enforced);
+
+        snapshot.is_none_or(|snapshot| snapshot.directory.agrees_on(address, copy, &initiator))
+    }
+}
+
 impl LoginGate for Gate {
     fn admits(&self, initiator: &str) -> bool {
-        let initiator: String = base::text::folded(initiator).collect();
+        self.store.current(Duration::ZERO).is_ok_and(|snapshot| self.agrees_with(snapshot, initiator))
+    }
 
-        self.store.current(Duration::ZERO).is_ok_and(|snapshot| {
-            let Enforced { address, copy } = &*lock(&self.enforced);
-            snapshot.is_none_or(|snapshot| snapshot.directory.agrees_on(address, copy, &initiator))
-        })
+    fn is_outdated(&self, initiator: &str) -> bool {
+        !self.store.last_known().is_ok_and(|snapshot| self.agrees_with(snapshot, initiator))
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use base::Entropy;
 use pool_catalog::{ErrorKind, PoolResult};
 use serde::{Deserialize, Serialize};
+use target_engine::SizeLease;
 
 use super::table::NamespaceTable;
 
@@ -16,6 +17,8 @@ const VERSION: u32 = 1;
 const HOSTS_PER_REQUEST: usize = 64;
 /// After this time without a report, a node counts as down.
 const REPORT_LIFETIME: Duration = Duration::from_secs(20);
+/// For this long after a request, a standby may report the sizes in its reply.
+pub(super) const SIZE_LEASE: Duration = Duration::from_secs(3);
 
 /// A node's part in a pool.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -54,6 +57,10 @@ pub(super) struct PoolKnowledge {
     pub is_served: bool,
     /// The namespaces with a random stamp, as they were when this node last served the pool or heard of it.
     pub table: Option<(u64, Arc<NamespaceTable>)>,
+    /// How long the sizes in `table` count while another node serves the pool.
+    pub size_lease: SizeLease,
+    /// The stamp that each standby has reported last.
+    pub stamps: BTreeMap<String, Option<u64>>,
     pub own: NodeReport,
     /// The other nodes, each with the time of its report to this one. Only the portals are known of the rest.
     pub others: BTreeMap<String, (NodeReport, Option<Instant>)>,
@@ -69,6 +76,15 @@ impl PoolKnowledge {
 
         self.is_served = true;
         has_changed
+    }
+
+    /// Whether another node may still report the sizes of an older table.
+    pub fn has_outdated_standby(&self) -> bool {
+        let stamp = self.table.as_ref().map(|(stamp, _)| *stamp);
+
+        self.others.iter().any(|(node, (_, time))| {
+            self.stamps.get(node) != Some(&stamp) && time.is_none_or(|time| time.elapsed() < SIZE_LEASE)
+        })
     }
 
     pub fn portals(&self) -> Vec<SocketAddr> {
@@ -114,6 +130,7 @@ impl PoolKnowledge {
         let table = self.table.clone().filter(|_| self.is_served);
         let (stamp, table) = table.ok_or_else(|| ErrorKind::Unavailable.error("the pool has moved"))?;
 
+        self.stamps.insert(request.node.clone(), request.stamp);
         let (report, time) = self.others.entry(request.node).or_default();
         *time = Some(Instant::now());
         match request.is_continued {
@@ -126,18 +143,21 @@ impl PoolKnowledge {
         Ok(Reply { stamp, table: (request.stamp != Some(stamp)).then_some(table), portals })
     }
 
-    pub fn learn(&mut self, own_node: &str, Reply { stamp, table, portals }: Reply) {
+    /// Returns whether the table has changed.
+    pub fn learn(&mut self, own_node: &str, Reply { stamp, table, portals }: Reply) -> bool {
         // This node may have taken over since it asked.
         if self.is_served {
-            return;
+            return false;
         }
 
+        let has_changed = table.is_some();
         self.table = table.map(|table| (stamp, table)).or(self.table.take());
         self.others = portals
             .into_iter()
             .filter(|(node, _)| node != own_node)
             .map(|(node, portals)| (node, (NodeReport { portals, ..NodeReport::default() }, None)))
             .collect();
+        has_changed
     }
 }
 
@@ -159,6 +179,7 @@ mod tests {
             for request in standby.requests("b") {
                 let reply = serving.answer("a".into(), request).unwrap();
                 assert_eq!(reply.table.is_some(), has_table);
+                assert_eq!(serving.has_outdated_standby(), has_table);
                 standby.learn("b", reply);
             }
         }

@@ -12,6 +12,8 @@
 //!
 //! - A controller never lists fewer namespaces than the pool last had, because a host removes a disk that no path lists. A node
 //!   keeps its table when it stops serving, and refuses connections until it has one.
+//! - No controller reports an old size after a resize has been acknowledged, because Linux would shrink the disk. A standby holds a
+//!   lease on its sizes, and the serving node waits until each standby has the new ones or has lost that lease.
 //! - A change of the hosts is acknowledged only after each node has applied it here, or else that node admits nobody.
 //! - Without a host that has an NQN, nothing listens, and nothing runs.
 
@@ -23,11 +25,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base::lock;
 pub(crate) use exchange::NodeReport;
-use exchange::{PoolKnowledge, Request};
+use exchange::{PoolKnowledge, Request, SIZE_LEASE};
 use ha_engine::state::Enforcer;
 use linux::interfaces::RtnetlinkSocket;
 use pool_api::operations::PoolKind;
@@ -48,6 +50,8 @@ use crate::router::{Destination, Router};
 const ADDRESS_PREFIX: &str = "nvme/";
 /// How often a standby asks for the namespaces, and a node checks its addresses.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a resize checks whether the standbys have followed.
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The owner of this node's pools.
 pub(crate) trait PoolOwner: Send + Sync {
@@ -152,16 +156,30 @@ impl NvmeService {
 
     /// Sets the namespaces of a pool that this node serves.
     pub fn serve(&self, target: &str, table: NamespaceTable) {
-        let has_changed = lock(&self.pools).entry(target.to_owned()).or_default().serve(table);
+        let mut pools = lock(&self.pools);
+        let pool = pools.entry(target.to_owned()).or_default();
+        let was_served = pool.is_served;
+        let has_resized = was_served && pool.table.as_ref().is_some_and(|(_, old)| table.has_resized(old));
+        let has_changed = pool.serve(table) || !was_served;
+        drop(pools);
 
         // The service's thread repeats a failed update, and reports it.
         if has_changed && self.update() != Ok(false) {
             self.wake_up();
         }
+
+        let start = Instant::now();
+        let is_waiting = || lock(&self.pools).get(target).is_some_and(PoolKnowledge::has_outdated_standby);
+        while has_resized && is_waiting() && start.elapsed() < SIZE_LEASE {
+            std::thread::sleep(STANDBY_POLL_INTERVAL);
+        }
     }
 
     pub fn stop_serving(&self, target: &str) {
-        lock(&self.pools).get_mut(target).into_iter().for_each(|pool| pool.is_served = false);
+        if let Some(pool) = lock(&self.pools).get_mut(target) {
+            pool.is_served = false;
+            pool.size_lease.set(reactor::clock::now());
+        }
     }
 
     /// Where hosts reach a pool, on all nodes. This is empty unless it has a host with an NQN.
@@ -230,6 +248,9 @@ impl NvmeService {
         let owner = self.owner()?;
         let Some(node) = Nodes::of(&*owner.pool_host()?)?.own else { return self.update() };
 
+        let mut leases = Vec::new();
+        let mut has_learned = false;
+
         for config in owner.configs()?.iter().filter(|config| config.definition.kind.is_clustered()) {
             let target = &config.definition.target;
             let is_standby =
@@ -238,16 +259,29 @@ impl NvmeService {
 
             for request in requests.into_iter().flatten() {
                 let request = serde_json::to_value(request).map_err(|e| ErrorKind::Storage.error(e))?;
+                let expiry = reactor::clock::now() + SIZE_LEASE;
                 let reply = match self.router.forward(&format!("{ADDRESS_PREFIX}{target}"), request) {
                     // No node serves it now.
                     Err(error) if error.kind == ErrorKind::Unavailable => break,
                     reply => serde_json::from_value(reply?).map_err(|e| ErrorKind::Storage.error(e))?,
                 };
-                lock(&self.pools).entry(target.clone()).or_default().learn(&node, reply);
+
+                let mut pools = lock(&self.pools);
+                let pool = pools.entry(target.clone()).or_default();
+                has_learned |= pool.learn(&node, reply);
+                leases.extend((!pool.is_served).then(|| (pool.size_lease.clone(), expiry)));
             }
         }
 
-        self.update()
+        // A lease covers only what the target engine has.
+        let is_in_use = self.update()?;
+        leases.into_iter().for_each(|(lease, expiry)| lease.set(expiry));
+
+        // A resize waits for the next report.
+        if has_learned {
+            self.wake_up();
+        }
+        Ok(is_in_use)
     }
 
     /// Makes the target engine match the hosts, the namespaces and this node's addresses. Returns whether any pool has an NVMe host.
@@ -348,10 +382,13 @@ impl NvmeService {
         {
             let target = pool_config.definition.target.clone();
             let portals = Vec::from_iter(pool_config.portals.iter().map(|portal| portal.address.ip()));
-            let fixed = if portals.is_empty() {
-                common.clone()
+            let (fixed, accepted) = if portals.is_empty() {
+                (common.clone(), common.clone())
             } else {
-                addresses::fixed_addresses(&portals, &own, &floating)
+                (
+                    addresses::advertised(&portals, &own, &floating),
+                    addresses::accepted(&portals, &own, &floating),
+                )
             };
             let earlier = if pool_config.accepts_node_addresses { &common[..] } else { &[] };
 
@@ -359,10 +396,11 @@ impl NvmeService {
             pool.own.portals = with_port(&fixed);
 
             let subsystem = Subsystem {
-                addresses: with_port(&[&fixed[..], &portals, earlier].concat()),
+                addresses: with_port(&[&accepted[..], earlier].concat()),
                 portals: pool.portals(),
                 hosts: hosts.access.clone(),
                 is_ready: hosts.stamp.is_some(),
+                size_lease: pool.size_lease.clone(),
                 target,
             };
             config.subsystems.insert(nvme::subsystem_of(&subsystem.target), subsystem);
@@ -378,6 +416,10 @@ impl NvmeService {
             lock(&self.pools).iter_mut().filter(|(target, _)| published.hosts.contains_key(*target))
         {
             let subsystem = nvme::subsystem_of(target);
+            if pool.is_served {
+                pool.size_lease.set(base::Mono::NEVER);
+            }
+
             pool.own.failures.clone_from(&failures);
             pool.own.paths.clear();
 

@@ -56,6 +56,15 @@ impl NamespaceTable {
         }
     }
 
+    /// Whether any volume has another size than in `old`.
+    pub fn has_resized(&self, old: &NamespaceTable) -> bool {
+        let sizes = BTreeMap::from_iter(old.volumes.iter().map(|volume| (&volume.wwn, volume.size_bytes)));
+
+        self.volumes
+            .iter()
+            .any(|volume| sizes.get(&volume.wwn).is_some_and(|size| *size != volume.size_bytes))
+    }
+
     /// What each NQN in `records` may use.
     pub fn access(&self, records: &AccessSet) -> BTreeMap<String, Arc<HostAccess>> {
         let mut namespaces = BTreeMap::<&String, Vec<Namespace>>::new();

@@ -7,6 +7,12 @@ use std::sync::{Arc, Mutex};
 pub trait LoginGate: Send + Sync {
     /// If this is false, the initiator is told to retry. It must not wait.
     fn admits(&self, initiator: &str) -> bool;
+
+    /// Whether the target is known to lack a change of the initiator's access. An NVMe host connects before the target exists, so its
+    /// path waits for this instead.
+    fn is_outdated(&self, _initiator: &str) -> bool {
+        false
+    }
 }
 
 /// The gates, by their targets' names in lower case.
@@ -24,9 +30,15 @@ impl LoginGates {
         base::lock(&self.0).remove(&target.to_lowercase());
     }
 
-    pub(super) fn admit(&self, target: &str, initiator: &str) -> bool {
-        let gate = base::lock(&self.0).get(&target.to_lowercase()).cloned();
+    fn get(&self, target: &str) -> Option<Arc<dyn LoginGate>> {
+        base::lock(&self.0).get(&target.to_lowercase()).cloned()
+    }
 
-        gate.is_none_or(|gate| gate.admits(initiator))
+    pub(super) fn admit(&self, target: &str, initiator: &str) -> bool {
+        self.get(target).is_none_or(|gate| gate.admits(initiator))
+    }
+
+    pub(super) fn is_outdated(&self, target: &str, initiator: &str) -> bool {
+        self.get(target).is_some_and(|gate| gate.is_outdated(initiator))
     }
 }

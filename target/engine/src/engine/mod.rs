@@ -50,7 +50,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::nvme::{NvmeConfig, Subsystem};
+pub use self::nvme::{NvmeConfig, SizeLease, Subsystem};
 pub use admission::Admission;
 pub use backend::EngineBackend;
 use base::Root;

@@ -101,6 +101,7 @@ impl Directory for NvmeDirectory {
 
         let is_usable = self.has_lease_for(&target)
             && !self.0.config.services.are_logins_held(&target.name)
+            && !self.0.config.services.login_gates.is_outdated(&target.name, host)
             && !self.0.admission.refuses_initiator(host)
             && !self.0.is_service_unavailable(&target);
         if is_usable { PathState::Serving } else { PathState::Pending }
@@ -108,6 +109,13 @@ impl Directory for NvmeDirectory {
 
     fn has_lease(&self, controller: &Controller) -> bool {
         self.target(controller).is_some_and(|target| self.has_lease_for(&target))
+    }
+
+    fn knows_sizes(&self, controller: &Controller) -> bool {
+        let config = self.0.nvme.config();
+        let subsystem = config.subsystems.get(&controller.identity.subsystem);
+
+        subsystem.is_some_and(|subsystem| subsystem.size_lease.is_valid())
     }
 
     fn add_controller(&mut self, identity: ControllerIdentity) -> Option<Arc<Controller>> {

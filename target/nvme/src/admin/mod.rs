@@ -70,6 +70,8 @@ pub(crate) struct Admin {
     status: u32,
     events: Events,
     changed_namespaces: BTreeSet<u32>,
+    /// The namespaces that the host has asked for while their sizes may have been outdated.
+    withheld_namespaces: BTreeSet<u32>,
     is_accessible: bool,
     ana_changes: u64,
 }
@@ -77,6 +79,11 @@ pub(crate) struct Admin {
 /// Whether a command reads the ANA state.
 pub(crate) fn reads_ana_log(entry: &Entry) -> bool {
     (entry.opcode(), entry.dword(10) as u8) == (GET_LOG_PAGE, ANA_LOG)
+}
+
+/// Whether a command reads the size of a namespace.
+pub(crate) fn reads_namespace_size(entry: &Entry) -> bool {
+    (entry.opcode(), entry.dword(10) as u8) == (IDENTIFY, 0)
 }
 
 /// The reply of a command whose data must have exactly `len` bytes.
@@ -96,6 +103,7 @@ impl Admin {
             status: 0,
             events: Events::default(),
             changed_namespaces: BTreeSet::new(),
+            withheld_namespaces: BTreeSet::new(),
             is_accessible: false,
             ana_changes: 1,
         }
@@ -126,6 +134,24 @@ impl Admin {
         }
 
         self.subject = subject;
+    }
+
+    /// Refuses to describe a namespace for now, if it exists. Linux gives a disk the size that any path has reported last, but ignores
+    /// this status.
+    pub fn withhold_namespace(&mut self, id: u32) -> Option<Status> {
+        self.access()?.namespace(id)?;
+        self.withheld_namespaces.insert(id);
+
+        Some(Status::NAMESPACE_NOT_READY)
+    }
+
+    pub fn has_withheld_namespaces(&self) -> bool {
+        !self.withheld_namespaces.is_empty()
+    }
+
+    pub fn announce_withheld_namespaces(&mut self) {
+        self.changed_namespaces.append(&mut self.withheld_namespaces);
+        self.events.raise(Notice::Namespaces);
     }
 
     pub fn is_accessible(&self) -> bool {

@@ -329,15 +329,19 @@ impl Queue {
     fn attach(&mut self, env: &mut Env<'_, '_>) -> Result<(), Status> {
         match (self.attachment, &self.binding) {
             (Attachment::Attached, _) => Ok(()),
-            (Attachment::Detached, Some(Binding { controller, secret, .. }))
-                if env.cx.directory.path_state(controller, secret.as_ref()) == PathState::Serving =>
-            {
+            (Attachment::Detached, Some(Binding { controller, .. })) if self.is_path_serving(env) => {
                 self.attachment = Attachment::Attached;
                 env.push(Action::Attach(self.id, Arc::clone(controller)));
                 Ok(())
             }
             _ => Err(Status::INACCESSIBLE),
         }
+    }
+
+    pub(super) fn is_path_serving(&self, env: &Env<'_, '_>) -> bool {
+        self.binding.as_ref().is_some_and(|Binding { controller, secret, .. }| {
+            env.cx.directory.path_state(controller, secret.as_ref()) == PathState::Serving
+        })
     }
 
     #[inline]

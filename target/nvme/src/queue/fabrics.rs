@@ -94,6 +94,15 @@ impl Queue {
         entry: &Entry,
         fabrics_type: Option<u8>,
     ) -> Result<Reply, Status> {
+        if let Some(Binding { controller, role: Role::Admin { admin, .. }, .. }) = &mut self.binding
+            && admin::reads_namespace_size(entry)
+            && !env.cx.directory.knows_sizes(controller)
+            && let Some(status) = admin.withhold_namespace(entry.namespace())
+        {
+            self.update_ana_state(env);
+            return Err(status);
+        }
+
         // An I/O queue may have found the path inaccessible, which is why the host asks.
         if admin::reads_ana_log(entry) {
             self.update_ana_state(env);
@@ -205,7 +214,10 @@ impl Queue {
                 binding.secret = Some(secret);
 
                 if !binding.is_admitted && !admit(env, &binding.controller, &binding.role) {
-                    return self.drop_because(env, "its controller already has that queue");
+                    return self.drop_because(
+                        env,
+                        "its controller has that queue, or another one that has not ended yet",
+                    );
                 }
                 binding.is_admitted = true;
 

@@ -1,9 +1,7 @@
 //! Processes a queue's received PDUs.
 
-use block::Pool;
-
 use super::fast_path::Outcome;
-use super::{Env, Phase, Queue};
+use super::{Attachment, Env, Phase, Queue};
 use crate::api::FastPathUnits;
 use crate::limits::ADMIN_BACKLOG_BYTES_MAX;
 use crate::pdu::{self, Header, Pdu, Violation};
@@ -41,7 +39,7 @@ impl Queue {
             }
 
             if let Pdu::Command(entry) = &header.pdu {
-                if self.must_pause(env.cx.pool) {
+                if self.must_pause(env) {
                     self.is_paused = true;
                     break;
                 }
@@ -67,11 +65,14 @@ impl Queue {
 
     /// Whether the next command must wait. It waits only for something that needs no further input.
     #[inline]
-    pub(super) fn must_pause(&self, pool: &Pool) -> bool {
+    pub(super) fn must_pause(&self, env: &Env<'_, '_>) -> bool {
         let backlog_max =
             if self.is_io_queue() { base::limits::CONNECTION_TX_BYTES_MAX } else { ADMIN_BACKLOG_BYTES_MAX };
 
-        self.tx.backlog() >= backlog_max || self.commands.must_wait_for_writes(pool)
+        // A host that was refused on a path that is serving would retry without a delay.
+        let awaits_detach = self.attachment == Attachment::Detaching && self.is_path_serving(env);
+
+        self.tx.backlog() >= backlog_max || self.commands.must_wait_for_writes(env.cx.pool) || awaits_detach
     }
 
     fn on_header(&mut self, env: &mut Env<'_, '_>, header: &Header) -> Result<(), Violation> {

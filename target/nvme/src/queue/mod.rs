@@ -203,6 +203,10 @@ impl Queue {
             self.close(env);
         }
 
+        if self.attachment == Attachment::Detaching && !self.commands.has_tasks() {
+            self.finish_detaching(env);
+        }
+
         if self.phase == Phase::Open {
             self.request_waiting_data(env);
 
@@ -211,17 +215,10 @@ impl Queue {
                     self.tx.complete(command, crate::status::Status::SUCCESS, result);
                 }
             }
-            if self.is_paused && !self.must_pause(env.cx.pool) {
+            if self.is_paused && !self.must_pause(env) {
                 self.is_paused = false;
                 env.push(Action::Resume(self.id));
             }
-        }
-
-        if self.attachment == Attachment::Detaching && !self.commands.has_tasks() {
-            let has_logged_out =
-                self.binding.as_ref().is_some_and(|binding| binding.controller.is_shut_down());
-            self.attachment = Attachment::Detached;
-            env.push(Action::Detach { queue: self.id, has_logged_out });
         }
 
         if self.tx.can_send() && !std::mem::replace(&mut self.has_announced_replies, true) {
@@ -229,6 +226,18 @@ impl Queue {
         }
         if self.tx.backlog() > 0 || !self.commands.is_empty() {
             env.tick_by(env.cx.now + BUSY_CHECK_INTERVAL);
+        }
+    }
+
+    fn finish_detaching(&mut self, env: &mut Env<'_, '_>) {
+        let Some(Binding { controller, role: Role::Io { number, .. }, .. }) = &self.binding else {
+            return debug_assert!(false, "only an I/O queue is attached");
+        };
+
+        self.attachment = Attachment::Detached;
+        env.push(Action::Detach { queue: self.id, has_logged_out: controller.is_shut_down() });
+        if self.phase != Phase::Open {
+            controller.release_queue(*number);
         }
     }
 
@@ -261,8 +270,11 @@ impl Queue {
                 }
                 env.cx.directory.remove_controller(controller);
             }
-            Some(Binding { controller, role: Role::Io { number, epoch }, is_admitted: true, .. }) => {
-                controller.release_queue(*epoch, *number);
+            Some(Binding { controller, role: Role::Io { number, .. }, is_admitted: true, .. }) => {
+                match self.attachment {
+                    Attachment::Detached => controller.release_queue(*number),
+                    Attachment::Attached | Attachment::Detaching => controller.mark_queue_ending(*number),
+                }
             }
             _ => {}
         }
@@ -341,9 +353,15 @@ impl Queue {
         }
 
         admin.set_accessible(state == PathState::Serving);
-        *is_pending = state == PathState::Pending;
+        if admin.has_withheld_namespaces() && env.cx.directory.knows_sizes(controller) {
+            admin.announce_withheld_namespaces();
+        }
+
+        *is_pending = state == PathState::Pending || admin.has_withheld_namespaces();
         if *is_pending {
-            env.tick_by(env.cx.now + PENDING_CHECK_INTERVAL);
+            let interval =
+                if state == PathState::Pending { PENDING_CHECK_INTERVAL } else { BUSY_CHECK_INTERVAL };
+            env.tick_by(env.cx.now + interval);
         }
     }
 

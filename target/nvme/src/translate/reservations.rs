@@ -69,9 +69,12 @@ pub(super) fn acquire(entry: &Entry, data: &[u8]) -> Result<scsi::Command, Statu
 }
 
 pub(super) fn release(entry: &Entry, data: &[u8]) -> Result<scsi::Command, Status> {
+    // The command has one key, but Linux sends two.
+    let [key, _] = keys(data, 8).or_else(|_| keys(data, 16))?;
+
     match entry.dword(10) & 0x0f {
-        0 => Ok(change(0x02, reservation_type(entry)?, keys(data, 8)?, false)),
-        1 => Ok(change(0x03, 0, keys(data, 8)?, false)),
+        0 => Ok(change(0x02, reservation_type(entry)?, [key, 0], false)),
+        1 => Ok(change(0x03, 0, [key, 0], false)),
         _ => Err(Status::INVALID_FIELD),
     }
 }

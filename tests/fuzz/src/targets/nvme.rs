@@ -71,6 +71,10 @@ impl Directory for Subsystem {
         self.state == PathState::Serving
     }
 
+    fn knows_sizes(&self, _: &Controller) -> bool {
+        self.state != PathState::Pending
+    }
+
     fn add_controller(&mut self, identity: ControllerIdentity) -> Option<Arc<Controller>> {
         let id = (1..).find(|id| !self.controllers.contains_key(id))?;
 

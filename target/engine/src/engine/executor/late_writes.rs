@@ -62,7 +62,7 @@ impl<T: Transport> Executor<T> {
     /// Whether a write by `session` can be submitted now. It does not overtake the session's deferred writes.
     pub(super) fn may_write(&self, transport: &T, session: T::SessionId, liveness: &Liveness) -> bool {
         !self.late_writes.deferred.contains_key(&session)
-            && (liveness.silence() < PING_INTERVAL
+            && (liveness.has_heard_within(PING_INTERVAL)
                 || liveness.refresh(|| transport.silence(session)) < SILENCE_MAX)
     }
 

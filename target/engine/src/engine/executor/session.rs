@@ -79,7 +79,7 @@ impl Session {
     /// Creates the session of an NVMe queue. Its nexus names a host ID, and `host` is the NQN.
     pub fn of_queue(target: &TargetSnapshot, sid: u16, nexus: Nexus, host: &str) -> Self {
         let initiator = Arc::new(scsi::InitiatorPort { name: host.to_owned(), isid: nexus.initiator.isid });
-        let owner = Rc::new(SessionOwner { initiator, incarnation: None, liveness: Liveness::default() });
+        let owner = Rc::new(SessionOwner { initiator, incarnation: None, liveness: Liveness::of_queue() });
 
         Session {
             is_queue: true,

@@ -7,10 +7,36 @@ mod controllers;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
+use base::Mono;
 use controllers::ControllerTable;
 use target_nvme::{ControllerIdentity, HostAccess};
+
+/// Until when a node may report the sizes that it has. Clones share that time, so renewing it does not change the configuration.
+#[derive(Clone, Debug, Default)]
+pub struct SizeLease(Arc<AtomicU64>);
+
+impl SizeLease {
+    /// Makes it last until `expiry`.
+    pub fn set(&self, expiry: Mono) {
+        self.0.store(expiry.as_nanos(), Ordering::Release);
+    }
+
+    /// Whether it has not expired.
+    pub fn is_valid(&self) -> bool {
+        reactor::clock::now().as_nanos() < self.0.load(Ordering::Acquire)
+    }
+}
+
+impl PartialEq for SizeLease {
+    fn eq(&self, other: &SizeLease) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for SizeLease {}
 
 /// A subsystem as one node offers it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,6 +51,8 @@ pub struct Subsystem {
     pub hosts: BTreeMap<String, Arc<HostAccess>>,
     /// False while the namespaces are unknown. A host that was shown none would remove its disks, so it must wait.
     pub is_ready: bool,
+    /// Limits how long the sizes in `hosts` count.
+    pub size_lease: SizeLease,
 }
 
 /// Everything that a node offers through NVMe/TCP.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use base::random::SeededRandom;
 use serde_json::Value;
-use testkit::nvme::{Command, Controller, Host};
+use testkit::nvme::{Command, Controller, Host, number};
 use testkit::wait::until;
 
 use super::fixture::{Fault, NODES, OverlapFixture, WITNESS};
@@ -21,6 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Keeps a loaded host from getting a node fenced.
 const TOKEN_MS_MIN: u32 = 5000;
 const SLOTS: u64 = 64;
+const NOT_READY: u16 = 0x82;
 const INACCESSIBLE: u16 = 0x302;
 
 fn block(number: u64) -> Vec<u8> {
@@ -128,6 +129,16 @@ fn run(env: &ClusterEnv) -> Result<()> {
     until(TIMEOUT, "the standby's namespace", || Ok((paths[1].namespaces()? == [1]).then_some(())))?;
     ensure!(paths[0].id != paths[1].id && paths[0].is_accessible()? && !paths[1].is_accessible()?);
     ensure!(paths[1].run(Command::read(1, 0, 512))?.status == INACCESSIBLE);
+
+    // A host that rescans both paths after a resize must not get the old size from the standby.
+    for mebibytes in [20, 24] {
+        json(&format!("volume resize tank/db --size {mebibytes}M"))?;
+        let namespace = paths[1].admin.run(Command::identify(0, 1))?;
+        ensure!(
+            namespace.may_retry && namespace.status == NOT_READY
+                || number(&namespace.data, 0, 8) == mebibytes << 11
+        );
+    }
 
     // Register, and acquire a Write Exclusive reservation.
     paths[0].run(Command::reservation(0x0d, 1, 0, &[0, 7]))?.ok()?;
