@@ -1,7 +1,7 @@
 # Functions for installing, upgrading and removing the package. The Debian and RPM maintainer scripts start with this file.
 set -e
 
-units="plinthd.socket plinthd.service plinth-tgtd.service plinth-volumes.service plinth-drbd.service plinth-nvme.service"
+units="plinthd.socket plinthd.service plinth-tgtd.service plinth-volumes.service plinth-drbd.service plinth-nvme.service plinth-nvme-shutdown.service"
 # Guides put files into these directories of the replaced packages.
 directories="/etc/corosync /etc/drbd.d /etc/iscsi /etc/keepalived /etc/lvm/profile /etc/pacemaker /etc/rtslib-fb-target/backup /etc/tgt/conf.d"
 

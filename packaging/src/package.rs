@@ -28,6 +28,7 @@ const FILES: &[(&str, &str)] = &[
     ("packaging/systemd/plinth-tgtd.service", "usr/lib/systemd/system/"),
     ("packaging/systemd/plinth-volumes.service", "usr/lib/systemd/system/"),
     ("packaging/systemd/plinth-nvme.service", "usr/lib/systemd/system/"),
+    ("packaging/systemd/plinth-nvme-shutdown.service", "usr/lib/systemd/system/"),
     ("packaging/systemd/plinth-drbd.service", "usr/lib/systemd/system/"),
     ("packaging/systemd/plinth-drbd-disk@.service", "usr/lib/systemd/system/"),
     ("packaging/systemd/plinth-device@.service", "usr/lib/systemd/system/"),

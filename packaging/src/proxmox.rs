@@ -14,6 +14,7 @@ const FILES: &[(&str, &str)] = &[
     ("packaging/proxmox/multipath.conf", "etc/multipath/conf.d/plinth-proxmox.conf"),
     // After the rules that identify a device's contents, and before those of mdadm and LVM.
     ("packaging/proxmox/udev.rules", "usr/lib/udev/rules.d/62-plinth-proxmox.rules"),
+    ("packaging/systemd/plinth-nvme-shutdown.service", "usr/lib/systemd/system/plinth-proxmox-nvme.service"),
     ("packaging/proxmox/debian/copyright", "usr/share/doc/plinth-proxmox/copyright"),
     ("docs/how-to/proxmox.md", "usr/share/doc/plinth-proxmox/README.md"),
 ];

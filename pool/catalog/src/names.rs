@@ -58,7 +58,7 @@ fn is_qualified_name(lowercase: &str, kinds: &[&str]) -> bool {
 /// Returns an initiator's iSCSI name or NQN in lowercase.
 pub fn initiator(name: &str) -> PoolResult<String> {
     let lowercase = name.to_ascii_lowercase();
-    if is_qualified_name(&lowercase, &["iqn.", "eui.", "naa.", "nqn."]) {
+    if is_qualified_name(&lowercase, &["iqn.", "eui.", "naa.", "nqn."]) && lowercase != nvme::DISCOVERY_NQN {
         return Ok(lowercase);
     }
 

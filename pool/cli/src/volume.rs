@@ -400,7 +400,7 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
         }
 
         if volume.mappings.iter().any(|mapping| mapping.chap) && steps.commands.contains("SECRET") {
-            text += "\nReplace SECRET with the host's CHAP secret, which was printed when you created the host.\n";
+            text += "\nReplace SECRET with the host's secret, which was printed when you created the host.\n";
         }
 
         text += "\nTo connect, run on the host:\n";

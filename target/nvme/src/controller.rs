@@ -189,3 +189,33 @@ impl Controller {
         queues.ending &= !(1 << number);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_queue_connects_while_an_abandoned_one_may_still_write() {
+        let address = SocketAddr::from(([127, 0, 0, 1], 4420));
+        let identity = ControllerIdentity {
+            subsystem: "nqn.a".into(),
+            host: "nqn.b".into(),
+            host_id: [1; 16],
+            addresses: Addresses { peer: address, local: address },
+        };
+        let controller = Controller::new(1, identity, 1, NexusId(1));
+        let claim = |number| controller.claim_queue(controller.epoch(), number);
+        controller.set_enabled(true);
+        assert!(controller.set_queue_count(2) && claim(1));
+
+        controller.mark_queue_ending(1);
+        assert!(!claim(1) && !claim(2));
+        controller.release_queue(1);
+        assert!(claim(1));
+
+        assert!(controller.set_enabled(false) && !controller.set_enabled(true));
+        assert!(controller.set_queue_count(2) && !claim(2));
+        controller.release_queue(1);
+        assert!(claim(2));
+    }
+}

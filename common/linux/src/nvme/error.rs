@@ -53,7 +53,8 @@ pub enum NvmeError {
     },
     /// The target has refused the connection. The kernel reports a busy target and an unknown host alike.
     #[error(
-        "{subsystem} at {portal} is busy, does not know this host, or requires a secret; the kernel's log has its reply"
+        "{subsystem} at {portal} is busy, does not exist there, does not know this host, or requires a secret; the log of that node \
+         has the reason"
     )]
     Refused {
         /// Its NQN.
@@ -61,6 +62,9 @@ pub enum NvmeError {
         /// Its address.
         portal: SocketAddr,
     },
+    /// Something accepts connections there, but does not reply.
+    #[error("{0} does not answer as an NVMe/TCP target; use the NVMe portals that `plinth pool show` lists")]
+    Silent(SocketAddr),
     /// There was no reply.
     #[error("cannot connect to {subsystem} at {portal}: {cause}")]
     Unreachable {
@@ -85,6 +89,6 @@ impl NvmeError {
 
     /// Whether another portal, or a later attempt, may succeed.
     pub fn is_temporary(&self) -> bool {
-        matches!(self, NvmeError::Refused { .. } | NvmeError::Unreachable { .. })
+        matches!(self, NvmeError::Refused { .. } | NvmeError::Silent(_) | NvmeError::Unreachable { .. })
     }
 }

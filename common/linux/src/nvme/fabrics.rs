@@ -58,6 +58,7 @@ impl ConnectOptions<'_> {
         match Errno::from_io_error(&cause) {
             Some(Errno::KEYREJECTED | Errno::NOKEY) => NvmeError::Rejected { subsystem, portal },
             Some(Errno::IO | Errno::BUSY) => NvmeError::Refused { subsystem, portal },
+            Some(Errno::AGAIN) => NvmeError::Silent(portal),
             _ => NvmeError::Unreachable { subsystem, portal, cause },
         }
     }

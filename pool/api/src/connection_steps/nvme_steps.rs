@@ -7,6 +7,10 @@ use pool_catalog::api::{NvmeView, VolumeView};
 
 use super::{account, esxi_sector_warning, lun_comment, plinth_steps, split_portal};
 
+/// The same as in plinth-nvme-shutdown.service, which explains it.
+const STOP_WAITING_AT_SHUTDOWN: &str = "ExecStop=/bin/sh -c \"systemctl is-system-running | grep -q stopping || exit 0; \
+    cd /sys/class/nvme || exit 0; for c in *; do grep -qs ^Plinth $$c/model && echo 0 > $$c/ctrl_loss_tmo; done; sync\"";
+
 /// A volume's NGUID, which is its WWN padded with zeros.
 fn nguid(wwn: &str) -> String {
     format!("{wwn:0<32}")
@@ -48,7 +52,13 @@ fn linux_steps(volume: &VolumeView, subsystem: &str, portals: &[String]) -> Stri
         connect += " --dhchap-secret=${KEY}";
     }
     service.extend(
-        ["Restart=on-failure", "RestartSec=5", "ExecStartPre=/sbin/modprobe nvme_tcp"].map(str::to_owned),
+        [
+            "Restart=on-failure",
+            "RestartSec=5",
+            "ExecStartPre=/sbin/modprobe nvme_tcp",
+            STOP_WAITING_AT_SHUTDOWN,
+        ]
+        .map(str::to_owned),
     );
 
     // An instance of the unit is an address, so there is one unit for each port.
@@ -61,7 +71,8 @@ fn linux_steps(volume: &VolumeView, subsystem: &str, portals: &[String]) -> Stri
         let unit = shell_command!("printf '%s\\n'")
             .args([
                 "[Unit]",
-                "Wants=network-online.target",
+                "Wants=network-online.target remote-fs-pre.target",
+                "Before=remote-fs-pre.target",
                 "After=network-online.target",
                 "StartLimitIntervalSec=0",
             ])
