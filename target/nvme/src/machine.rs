@@ -108,7 +108,7 @@ impl QueueMachine {
         all.sort_unstable_by_key(|&(address, accepted_at, _)| (address, accepted_at));
         if let Some(&[(.., oldest), ..]) = all.chunk_by(|a, b| a.0 == b.0).max_by_key(|same| same.len()) {
             self.change(cx, oldest, |queue, env| {
-                queue.drop_because(env, "too many connections have not authenticated")
+                queue.drop_because(env, "too many connections have not authenticated");
             });
         }
     }

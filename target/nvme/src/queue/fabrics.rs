@@ -81,7 +81,7 @@ impl Queue {
         match result {
             Ok(Reply::Value(value)) => self.tx.complete(entry.id(), Status::SUCCESS, value),
             Ok(Reply::Data(bytes)) => {
-                self.tx.complete_with(entry.id(), Data::Padded(bytes), entry.data_len() as usize)
+                self.tx.complete_with(entry.id(), Data::Padded(bytes), entry.data_len() as usize);
             }
             Ok(Reply::Pending) => {}
             Err(status) => self.tx.complete(entry.id(), status, 0),

@@ -299,7 +299,7 @@ impl Queue {
 
         match role {
             Role::Admin { .. } if has_expired => {
-                self.drop_because(env, "the host has sent no Keep Alive in time")
+                self.drop_because(env, "the host has sent no Keep Alive in time");
             }
             Role::Io { epoch, .. } if has_expired || *epoch != controller.epoch() => self.close(env),
             _ => return true,

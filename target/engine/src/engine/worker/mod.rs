@@ -171,7 +171,7 @@ impl Worker {
                 self.executor.execute(&mut self.transport, id, session, lun, command);
             }
             TargetAction::AbortTask { task } => {
-                self.executor.abort_task(&mut self.transport, AnyCommand::Iscsi(task))
+                self.executor.abort_task(&mut self.transport, AnyCommand::Iscsi(task));
             }
             TargetAction::Manage { tmf, session, lun, function } => self.run_tmf(tmf, session, lun, function),
             TargetAction::TasksAborted { token } => self.executor.local_part_done(&mut self.transport, token),
@@ -235,7 +235,7 @@ impl Handler for Worker {
                 self.queue_received(queue_of(token), batch, result);
             }
             Event::Sent { token, batch, result } if token & NVME_TOKEN_BIT != 0 => {
-                self.queue_sent(queue_of(token), batch, result);
+                self.queue_sent(queue_of(token), batch, &result);
             }
             Event::Received { token, batch, result } => self.received(conn_of(token), batch, result),
             Event::Sent { token, batch, result } => self.sent(conn_of(token), batch, result),

@@ -144,13 +144,13 @@ impl Worker {
 
         let result = self.ring.send_now(&handle, &batch);
         let is_fully_sent = matches!(result, Ok(len) if len == batch.total);
-        self.queue_sent(id, batch, result);
+        self.queue_sent(id, batch, &result);
 
         is_fully_sent
     }
 
-    pub fn queue_sent(&mut self, id: QueueId, batch: TxBatch, result: io::Result<usize>) {
-        match result {
+    pub fn queue_sent(&mut self, id: QueueId, batch: TxBatch, result: &io::Result<usize>) {
+        match *result {
             Ok(len) => with_queues!(self.transport, tx_done, id, batch, len),
             Err(_) => with_queues!(self.transport, close, id),
         }

@@ -162,7 +162,7 @@ impl Transport for Transports {
         match session {
             AnySession::Iscsi(id) => _ = with_machine!(self, abort_tasks, id, Some(lun), None, part),
             AnySession::Nvme(id) => {
-                with_queues!(self, abort_commands, id, iscsi::lun::decode(lun).map_or(0, u32::from), part)
+                with_queues!(self, abort_commands, id, iscsi::lun::decode(lun).map_or(0, u32::from), part);
             }
         }
     }
