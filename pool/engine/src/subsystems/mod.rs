@@ -14,7 +14,7 @@
 //!   keeps its table when it stops serving, and refuses connections until it has one.
 //! - No controller reports an old size after a resize has been acknowledged, because Linux would shrink the disk. A standby holds a
 //!   lease on its sizes, and the serving node waits until each standby has the new ones or has lost that lease.
-//! - A change of the hosts is acknowledged only after each node has applied it here, or else that node admits nobody.
+//! - A change of the hosts is acknowledged only after each node has applied it. A node that has not done so refuses all connections.
 //! - Without a host that has an NQN, nothing listens, and nothing runs.
 
 mod addresses;

@@ -91,7 +91,7 @@ impl NamespaceTable {
 
         let mut all = BTreeMap::new();
         for host in records.hosts.values() {
-            // An old secret may be one for iSCSI, which then admits nobody.
+            // An old CHAP secret is not a valid NVMe key, so it is skipped.
             let secrets = host.secret.as_ref().map(|current| {
                 let valid = host.old_secrets.iter().chain([current]);
                 Vec::from_iter(valid.filter_map(|secret| nvme::Key::parse(&secret.0).ok()))
