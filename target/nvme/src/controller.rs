@@ -178,8 +178,17 @@ impl Controller {
         is_free
     }
 
-    pub(crate) fn mark_queue_ending(&self, number: u16) {
-        base::lock(&self.queues).ending |= 1 << number;
+    /// Ends all I/O queues of `epoch`, because one was lost with running tasks, which a retry on another one could overtake. Returns
+    /// false if that epoch has already ended.
+    pub(crate) fn abandon_epoch(&self, epoch: u32) -> bool {
+        let mut queues = base::lock(&self.queues);
+        let is_current = epoch == self.epoch();
+        if is_current {
+            self.epoch.fetch_add(1, Ordering::AcqRel);
+            queues.ending = queues.connected;
+        }
+
+        is_current
     }
 
     /// Frees the number of a queue whose last task has ended.
@@ -208,7 +217,10 @@ mod tests {
         controller.set_enabled(true);
         assert!(controller.set_queue_count(2) && claim(1));
 
-        controller.mark_queue_ending(1);
+        let epoch = controller.epoch();
+        assert!(controller.abandon_epoch(epoch) && !controller.is_enabled());
+        controller.set_enabled(true);
+        assert!(!controller.abandon_epoch(epoch) && controller.is_enabled());
         assert!(!claim(1) && !claim(2));
         controller.release_queue(1);
         assert!(claim(1));

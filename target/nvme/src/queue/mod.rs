@@ -241,8 +241,8 @@ impl Queue {
         }
     }
 
-    /// Ends the connection immediately. The loss of an I/O queue leaves its controller alone, because a host closes those before it
-    /// shuts the controller down.
+    /// Ends the connection immediately. The loss of an idle I/O queue leaves its controller alone, because a host closes those before
+    /// it shuts the controller down.
     pub fn close(&mut self, env: &mut Env<'_, '_>) {
         if self.phase == Phase::Closed {
             return;
@@ -270,10 +270,11 @@ impl Queue {
                 }
                 env.cx.directory.remove_controller(controller);
             }
-            Some(Binding { controller, role: Role::Io { number, .. }, is_admitted: true, .. }) => {
-                match self.attachment {
-                    Attachment::Detached => controller.release_queue(*number),
-                    Attachment::Attached | Attachment::Detaching => controller.mark_queue_ending(*number),
+            Some(Binding { controller, role: Role::Io { number, epoch }, is_admitted: true, .. }) => {
+                if self.attachment == Attachment::Detached {
+                    controller.release_queue(*number);
+                } else if self.commands.has_tasks() && controller.abandon_epoch(*epoch) {
+                    env.push(Action::ControllerReset);
                 }
             }
             _ => {}
